@@ -295,6 +295,27 @@ tests:
           - { labels: '{alertname="RingkvNodeNotScraped", severity="warning"}', value: 1 }
           - { labels: '{alertname="RingkvNodeRestarts", instance="n1", severity="warning"}', value: 1 }
 
+  - name: certificates of one day, and an evicted node that keeps returning
+    interval: 1m
+    input_series:
+      - { series: 'ringkv_build_info{job="ringkv", instance="n1", version="0.6.0"}', values: '1x10' }
+      # Expiry in eight hours, when an issuer renews; in one hour; and in 20 minutes.
+      - { series: 'ringkv_certificate_expiry_timestamp_seconds{job="ringkv", instance="n1"}', values: '29400x10' }
+      - { series: 'ringkv_certificate_expiry_timestamp_seconds{job="ringkv", instance="n2"}', values: '4200x10' }
+      - { series: 'ringkv_certificate_expiry_timestamp_seconds{job="ringkv", instance="n3"}', values: '1800x10' }
+      - { series: 'ringkv_certificate_lifetime_seconds{job="ringkv", instance="n1"}', values: '86400x10' }
+      - { series: 'ringkv_certificate_lifetime_seconds{job="ringkv", instance="n2"}', values: '86400x10' }
+      - { series: 'ringkv_certificate_lifetime_seconds{job="ringkv", instance="n3"}', values: '86400x10' }
+      - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="evicted-node-returns"}', values: '1x10' }
+    promql_expr_test:
+      - expr: count by (alertname, instance, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="RingkvCertificateExpires", instance="n2", severity="warning"}', value: 1 }
+          - { labels: '{alertname="RingkvCertificateExpires", instance="n3", severity="warning"}', value: 1 }
+          - { labels: '{alertname="RingkvCertificateExpires", instance="n3", severity="critical"}', value: 1 }
+          - { labels: '{alertname="RingkvEvictedNodeReturns", severity="warning"}', value: 1 }
+
   - name: write pressure that lasts, and a burst that passes
     interval: 1m
     input_series:

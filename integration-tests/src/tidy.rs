@@ -120,9 +120,10 @@ mod tests {
                     "storage",
                     "webui",
                     "allocator",
+                    "machine",
                 ],
             ),
-            ("backup", &["placement", "kvapi", "kvinput", "backup-format", "retry"]),
+            ("backup", &["placement", "kvapi", "kvinput", "backup-format", "retry", "machine"]),
             ("loadgen", &["placement", "kvapi"]),
             ("kvinput", &[]),
             ("studies", &["placement", "kvinput"]),
@@ -147,6 +148,7 @@ mod tests {
             ),
             ("test-faults", &[]),
             ("allocator", &[]),
+            ("machine", &[]),
         ];
         for (name, allowed) in allowed {
             let manifest = manifest(name);

@@ -4,6 +4,7 @@
 use std::ffi::OsString;
 use std::io::Write;
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,7 +27,7 @@ use crate::frontend::state::Frontend;
 use crate::http::{App, AuditLog, HttpSecurity, HttpServer, serve};
 use crate::identity::admission::Fenced;
 use crate::node::service::NodeService;
-use crate::node::{Node, NodeConfig, StartError};
+use crate::node::{Departure, Node, NodeConfig, StartError};
 use crate::observability::logging;
 use crate::observability::logging::FilterError;
 use crate::observability::metrics::{Metrics, UPKEEP_INTERVAL};
@@ -39,6 +40,16 @@ use crate::tls::{Credentials, CredentialsError};
 const STOP_TIMEOUT: Duration = Duration::from_millis(9500);
 /// The final flush is abandoned this long after the signal.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(8);
+/// Interval for checking whether the clock has reached the certificate's validity.
+const CLOCK_POLL: Duration = Duration::from_secs(1);
+
+/// What the process does after a clean stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AfterStop {
+    Exit,
+    /// It executes its binary again, with the same process ID and arguments.
+    Restart,
+}
 
 /// Why the node failed to start or to shut down cleanly.
 #[derive(Debug, thiserror::Error)]
@@ -131,7 +142,17 @@ pub struct TestHooks {
 pub fn run_with(arguments: Vec<OsString>, hooks: TestHooks) -> ! {
     abort_on_panic();
     allocator::tune();
-    let failure = invoke(arguments, hooks).err();
+    // An upgrade may replace the file while the node runs, and the path is then no longer reported.
+    let binary = std::env::current_exe();
+    let failure = match invoke(arguments, hooks) {
+        Ok(AfterStop::Exit) => None,
+        Ok(AfterStop::Restart) => {
+            storage::flush_log_and_print(None);
+            let source = binary.map_or_else(|error| error, |binary| restart(&binary));
+            Some(Failure::Runtime { context: "cannot restart", source })
+        }
+        Err(failure) => Some(failure),
+    };
     storage::flush_log_and_print(
         failure.as_ref().map(|failure| error_chain(failure).replace('\n', " ")),
     );
@@ -139,7 +160,14 @@ pub fn run_with(arguments: Vec<OsString>, hooks: TestHooks) -> ! {
     storage::exit(failure.map_or(0, |failure| failure.exit_code().into()))
 }
 
-fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
+/// Replaces this process with a new run of `binary`. Returns only if that fails.
+fn restart(binary: &Path) -> std::io::Error {
+    let mut arguments = std::env::args_os();
+    let name = arguments.next().unwrap_or_else(|| binary.into());
+    std::process::Command::new(binary).arg0(name).args(arguments).exec()
+}
+
+fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<AfterStop, Failure> {
     let environment = |name: &str| std::env::var_os(name);
     let read_file = |path: &Path| kvinput::text::read_small(std::fs::File::open(path)?);
 
@@ -152,7 +180,8 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
     allocator::limit_arenas(config::malloc_arenas(machine.cpus, memory));
 
     if let Some(done) = offline::run(arguments.get(1..).unwrap_or_default()) {
-        return Ok(done?);
+        done?;
+        return Ok(AfterStop::Exit);
     }
 
     match config::load(arguments, environment, read_file, &machine)? {
@@ -162,7 +191,8 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
             printed.map_err(|source| Failure::Runtime {
                 context: "cannot write to standard output",
                 source,
-            })
+            })?;
+            Ok(AfterStop::Exit)
         }
         Invocation::Run(mut config) => {
             // Must happen before the logger starts its thread.
@@ -203,13 +233,21 @@ async fn serve_until_stopped(
     config: &Config,
     machine: &Machine,
     hooks: TestHooks,
-) -> Result<(), Failure> {
+) -> Result<AfterStop, Failure> {
     let signal_error =
         |source| Failure::Runtime { context: "cannot install signal handlers", source };
     let mut terminate = signal(SignalKind::terminate()).map_err(signal_error)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(signal_error)?;
+    // SIGHUP reloads the credentials. It must not end a node that has none, or that is still starting.
+    let _hangups = signal(SignalKind::hangup()).map_err(signal_error)?;
     let metrics = Arc::new(Metrics::install().unwrap_or_default());
-    let credentials = credentials(config)?;
+    let credentials = tokio::select! {
+        credentials = load_credentials(config) => credentials?,
+        name = next_signal(&mut terminate, &mut interrupt) => {
+            tracing::info!("stopping during startup: {name}");
+            return Ok(AfterStop::Exit);
+        }
+    };
     let audit = config.audit_file.clone().map(AuditLog::open).transpose();
     let audit = audit.map_err(|source| Failure::Runtime {
         context: "cannot write to the audit log (--audit-file)",
@@ -232,7 +270,7 @@ async fn serve_until_stopped(
         node = Node::start(node_config(config, bound_address, credentials.clone(), hooks)) => Arc::new(node?),
         name = next_signal(&mut terminate, &mut interrupt) => {
             tracing::info!("stopping during startup: {name}");
-            return Ok(());
+            return Ok(AfterStop::Exit);
         }
     };
 
@@ -260,6 +298,7 @@ async fn serve_until_stopped(
     let upkeep = tokio::spawn(run_metrics_upkeep(metrics));
     log_started(&node, bound_address, redis_address);
 
+    let mut after_stop = AfterStop::Exit;
     tokio::select! {
         name = next_signal(&mut terminate, &mut interrupt) => {
             tracing::info!("stopping: {name}");
@@ -271,20 +310,18 @@ async fn serve_until_stopped(
             node.record_fence(&fenced).await;
             return Err(Failure::Fenced(Box::new(fenced), config.data_dir.clone()));
         }
-        () = node.departed() => {
-            tracing::info!(
-                "stopping: this node has left its cluster; to add it again, start it with a new, \
-                 empty data directory and run `kvctl join`"
-            );
-            node.record_stop("it has left the cluster");
-            warn_about_remaining_replicas(&node);
-            tokio::select! {
-                () = node.reclaim_space() => {}
+        departure = node.departed() => match departure {
+            Departure::StartAfresh => {
+                tracing::warn!("restarting as a new node: the cluster no longer needs this node's data");
+                after_stop = AfterStop::Restart;
+            }
+            Departure::Exit => tokio::select! {
+                () = prepare_to_leave(&node) => {}
                 name = next_signal(&mut terminate, &mut interrupt) => {
                     tracing::info!("stopping before all disk space was reclaimed: {name}");
                 }
-            }
-        }
+            },
+        },
     }
     let flush_deadline = Instant::now() + FLUSH_TIMEOUT;
     let graceful_shutdown = async {
@@ -316,10 +353,29 @@ async fn serve_until_stopped(
         }
         name = next_signal(&mut terminate, &mut interrupt) => {
             tracing::warn!("stopping immediately: second {name}");
+            after_stop = AfterStop::Exit;
         }
     }
+
+    if after_stop == AfterStop::Restart {
+        storage::discard_directory(&config.data_dir).map_err(|source| Failure::Runtime {
+            context: "cannot discard the data directory",
+            source,
+        })?;
+    }
     tracing::info!("stopped");
-    Ok(())
+    Ok(after_stop)
+}
+
+/// Logs that the node has left its cluster, and reclaims its disk space.
+async fn prepare_to_leave(node: &Node) {
+    tracing::info!(
+        "stopping: this node has left its cluster; to add it again, start it with a new, empty data \
+         directory and run `kvctl join`"
+    );
+    node.record_stop("it has left the cluster");
+    warn_about_remaining_replicas(node);
+    node.reclaim_space().await;
 }
 
 /// Binds an address without listening, so that no other process takes it while the node starts.
@@ -393,11 +449,21 @@ fn warn_about_remaining_replicas(node: &Node) {
     }
 }
 
-fn credentials(config: &Config) -> Result<Option<Credentials>, CredentialsError> {
-    let load = |directory: &PathBuf| {
-        Credentials::load(directory.clone(), config.name.clone(), config.tls_optional)
-    };
-    config.credentials.as_ref().map(load).transpose()
+/// Loads the credentials. Waits while the certificate is not valid yet, because a machine can boot with
+/// a clock that is behind.
+async fn load_credentials(config: &Config) -> Result<Option<Credentials>, CredentialsError> {
+    let Some(directory) = &config.credentials else { return Ok(None) };
+    let load = || Credentials::load(directory.clone(), config.name.clone(), config.tls_optional);
+
+    let mut loaded = load();
+    if let Err(error @ CredentialsError::NotValidYet { .. }) = &loaded {
+        tracing::warn!("waiting for the clock: {error}");
+    }
+    while let Err(CredentialsError::NotValidYet { .. }) = loaded {
+        tokio::time::sleep(CLOCK_POLL).await;
+        loaded = load();
+    }
+    loaded.map(Some)
 }
 
 fn node_config(
@@ -418,6 +484,7 @@ fn node_config(
         peer_advertised: config.advertise_peer_addr.as_ref().map(text),
         client_advertised: advertised.unwrap_or_else(|| bound_address.to_string()),
         seeds: config.seeds.iter().map(text).collect(),
+        rejoin: config.rejoin,
         value_bytes_max: config.value_bytes_max.get(),
         shared_settings: config.shared_settings(),
         memory_bytes: config.memory_bytes.get(),

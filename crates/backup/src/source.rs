@@ -23,7 +23,9 @@ use tokio::time::sleep;
 use crate::{Error, Observer};
 
 pub(crate) use changes::{ChangeStream, Failures};
-pub(crate) use temp_space::{TempShare, TempSpace, free_bytes, temp_read_error, temp_write_error};
+pub(crate) use temp_space::{
+    TempShare, TempSpace, free_bytes, temp_read_error, temp_write_error, usable_temp_bytes,
+};
 
 use failures::{
     Responses, TRUNCATED, is_other_history, is_permanent, more_informative, partition_error,

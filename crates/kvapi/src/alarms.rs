@@ -181,7 +181,7 @@ table! {
             "A partition holds too many idempotency keys",
             "shorten their window", "runbooks.md#ringkvidempotencylimitreached";
         CertificateExpiring = "certificate-expiring", Warning, Ongoing, "alarms",
-            "The certificate expires within 60 days",
+            "The certificate has less than a sixth of its lifetime left, and less than 60 days",
             "renew the certificate", "certificates.md#renew-certificates";
         TlsOptional = "tls-optional", Warning, Ongoing, "alarms",
             "The node accepts plaintext connections",
@@ -207,6 +207,9 @@ table! {
         TtlsExtended = "ttls-extended", Warning, Ongoing, "alarms",
             "Within the last hour, all nodes restarted with wrong clocks, which made TTLs longer",
             "synchronize the clocks", "failures.md#clock-skew";
+        EvictedNodeReturns = "evicted-node-returns", Warning, Ongoing, "alarms",
+            "An evicted node keeps restarting with its old data",
+            "empty its data directory, or stop it", "runbooks.md#ringkvevictednodereturns";
     }
 
     /// A likely mistake or an approaching deadline. These are not alarms, because `kvctl check` up to
@@ -239,6 +242,12 @@ table! {
         BackupOverdue = "backup-overdue", Info, Ongoing, "backups",
             "There has been no backup for 30 hours",
             "schedule backups", "backup.md";
+        ReleaseTooOld = "release-too-old", Warning, Ongoing, "upgrade",
+            "A node runs a release that does not support the cluster's feature level",
+            "upgrade the node", "upgrades.md#rolling-upgrade";
+        VolatileStorage = "volatile-storage", Warning, Ongoing, "disks",
+            "A node's data directory is in memory, as on tmpfs",
+            "replace the node with one that uses a disk", "production.md";
     }
 }
 

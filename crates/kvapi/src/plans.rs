@@ -8,9 +8,11 @@ use utoipa::ToSchema;
 
 use crate::schemas::Name;
 
+mod direct;
 mod settings;
 mod stage;
 
+pub use direct::{FORGET_NODE_PATH, PLAN_START_PATH, StartPlanRequest, StartPlanResponse};
 pub use settings::{ClusterSettings, SettingsRequest};
 pub use stage::{MoveStage, PlanPhase};
 

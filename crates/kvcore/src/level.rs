@@ -217,6 +217,12 @@ impl Level {
     /// Nodes share a monotonic time, which partitions follow. A partition's time can be behind the wall
     /// time.
     pub const TIMELINES: Self = Self(18);
+    /// The cluster records the zone and weight of evicted members, which can start afresh and rejoin.
+    pub const REJOINS: Self = Self(18);
+    /// A plan can start without being staged, and dead spares are forgotten.
+    pub const DIRECT_PLANS: Self = Self(18);
+    /// Nodes report a data directory that is kept in memory.
+    pub const VOLATILE_STORAGE_REPORTS: Self = Self(18);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::RESUMED_COMPARISONS;

@@ -175,7 +175,12 @@ impl ReadGate {
     /// committed when it first contacted a leader.
     #[must_use]
     pub fn is_catching_up(&self) -> bool {
-        !self.is_learner.load(Ordering::Acquire) && self.complete_at().is_none()
+        !self.is_learner() && self.complete_at().is_none()
+    }
+
+    #[must_use]
+    pub fn is_learner(&self) -> bool {
+        self.is_learner.load(Ordering::Acquire)
     }
 
     pub(crate) fn note_learner(&self, is_learner: bool) {

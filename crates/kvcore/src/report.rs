@@ -19,6 +19,8 @@ use crate::{Level, LogIndex, LogPosition, ReplicaId, Term};
 /// Appears in the reason why a node is [unreachable](NodeReport::unreachable) if a different node
 /// has taken over its address.
 pub const OTHER_NODE: &str = "a different node, with its own data directory";
+/// Appears in that reason if the node's release does not support the cluster's feature level.
+pub const RELEASE_TOO_OLD: &str = "runs a release that is too old";
 
 /// A node's report on itself, its disk and its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +85,9 @@ pub struct NodeReport {
     /// The replicas whose sizes are only guesses.
     #[serde(with = "Since::<17>")]
     pub unmeasured: BTreeSet<PartitionId>,
+    /// Whether the data directory is on a file system in memory.
+    #[serde(with = "Since::<18>")]
+    pub has_volatile_storage: bool,
 }
 
 /// Reads per 1,000 seconds.

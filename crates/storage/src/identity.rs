@@ -4,7 +4,8 @@
 //! An empty directory is initialized in this order, each step durable before the next:
 //! `FORMAT.tmp`, the store, the identity in the store, `FORMAT`. No peer knows the node before the
 //! last step, so an interrupted first start begins again from scratch. A directory that loses one
-//! of these parts later is rejected; it never becomes a new node by accident.
+//! of these parts later is rejected; it never becomes a new node by accident. To start afresh on
+//! purpose, a node renames `FORMAT` to `DISCARDED`.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Write};
@@ -24,7 +25,8 @@ use super::codec as stored;
 use super::database::Database;
 use super::error::{OpenError, StorageError};
 use super::keys::{self, Family};
-use super::options;
+use super::sidecar::SidecarFile;
+use super::{options, outdated};
 
 pub(super) const LOCK_FILE: &str = "LOCK";
 /// RocksDB's own directory.
@@ -32,8 +34,13 @@ pub(super) const STORE: &str = "db";
 /// Every data directory has this file.
 pub const FORMAT_FILE: &str = "FORMAT";
 const FORMAT_FILE_UNFINISHED: &str = "FORMAT.tmp";
-/// Present on a newly created ext4 volume.
-const LOST_AND_FOUND: &str = "lost+found";
+/// Takes the place of [`FORMAT_FILE`] until the directory is initialized again.
+const DISCARDED_FILE: &str = "DISCARDED";
+/// The entries that belong to a node's identity and data, apart from the store.
+const NODE_ENTRIES: [&str; 8] =
+    ["DAMAGED", "EVENTS", "PEERS", "STARTS", "SYNCED", "SYNCED-MANIFEST", "incoming", "snapshots"];
+/// The entries that file systems put on a new volume.
+pub const VOLUME_ENTRIES: [&str; 3] = ["lost+found", ".snapshot", ".zfs"];
 const FORMAT_TEXT: &str = "ringkv data directory, format ";
 
 /// The node's persistent identity.
@@ -181,11 +188,17 @@ impl Directory {
             Ok(mark) => {
                 // The previous process may have exited between renaming the marker file and syncing
                 // the rename.
+                remove_if_present(&path.join(DISCARDED_FILE))
+                    .map_err(io("marking data directory"))?;
                 sync_directory(path).map_err(io("syncing data directory"))?;
                 (false, parse_level(path, &mark)?)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                reject_foreign_files(path)?;
+                if path.join(DISCARDED_FILE).exists() {
+                    remove_node_entries(path).map_err(io("emptying data directory"))?;
+                } else {
+                    reject_foreign_files(path)?;
+                }
                 begin_init(path).map_err(io("marking data directory"))?;
                 (true, Level::INITIAL)
             }
@@ -199,9 +212,13 @@ impl Directory {
 
     /// Writes the `FORMAT` file of a fresh directory, once the store and the identity exist.
     pub(super) fn finish_init(&self) -> Result<(), OpenError> {
-        let marked =
-            sync_directory(&self.path).and_then(|()| write_format_file(&self.path, Level::INITIAL));
-        marked.map_err(|source| OpenError::Io {
+        let mark = || {
+            sync_directory(&self.path)?;
+            write_format_file(&self.path, Level::INITIAL)?;
+            remove_if_present(&self.path.join(DISCARDED_FILE))?;
+            sync_directory(&self.path)
+        };
+        mark().map_err(|source| OpenError::Io {
             what: "marking data directory",
             path: self.path.clone(),
             source,
@@ -250,6 +267,32 @@ pub fn lock_directory(path: &Path) -> Result<File, OpenError> {
     Ok(lock)
 }
 
+/// Marks a data directory as discarded. The next start deletes its data and creates a new identity.
+///
+/// # Errors
+/// Fails without a change if the directory is fenced or outdated.
+pub fn discard_directory(path: &Path) -> io::Result<()> {
+    if path.join(SidecarFile::Fenced.name()).exists() || outdated::is_marked(path) {
+        return Err(io::Error::other("the data directory is fenced or outdated"));
+    }
+
+    fs::rename(path.join(FORMAT_FILE), path.join(DISCARDED_FILE))?;
+    sync_directory(path)
+}
+
+/// Deletes what a discarded node has written, and leaves other files alone.
+fn remove_node_entries(path: &Path) -> io::Result<()> {
+    NODE_ENTRIES.iter().try_for_each(|name| remove_if_present(&path.join(name)))
+}
+
+fn remove_if_present(path: &Path) -> io::Result<()> {
+    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    match removed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
 /// Parses the feature level from the contents of a `FORMAT` file.
 pub(super) fn parse_level(path: &Path, mark: &[u8]) -> Result<Level, OpenError> {
     let format = std::str::from_utf8(mark)
@@ -268,7 +311,7 @@ fn reject_foreign_files(path: &Path) -> Result<(), OpenError> {
         let name = entry.map_err(io)?.file_name();
         let is_expected =
             name == LOCK_FILE || name == FORMAT_FILE_UNFINISHED || was_started && name == STORE;
-        if !is_expected && name != LOST_AND_FOUND {
+        if !is_expected && !VOLUME_ENTRIES.iter().any(|it| name == *it) {
             let found = name.to_string_lossy().into_owned();
             return Err(OpenError::Foreign { path: path.to_owned(), found });
         }

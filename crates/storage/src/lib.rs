@@ -62,7 +62,9 @@ pub use error::chain;
 pub use error::{Damage, OpenError, StorageError, ValueError};
 pub use fatal::{EXIT_STORE_FAILED, exit, flush_before_exit, flush_log_and_print, store_failed};
 pub use guard::{DiskGuard, DiskSpace};
-pub use identity::{AcceptError, FORMAT_FILE, Identity, lock_directory};
+pub use identity::{
+    AcceptError, FORMAT_FILE, Identity, VOLUME_ENTRIES, discard_directory, lock_directory,
+};
 pub use latency::{DiskMeters, LatencyMeter, disk_traffic};
 pub use options::StorageSettings;
 pub use page::{Page, PageRecord, PageRequest};

@@ -33,6 +33,14 @@ impl World {
         }
         let outdated = timers.outdated_voters(&view, now);
         let eviction = timers.decide(&view, now);
+        let spares = timers.overdue_spares(&view, now);
+        if self.setup.has_rejoins {
+            for spare in spares {
+                self.send_command(number, ClusterCommand::Forget(spare));
+            }
+            self.register_missing(number, &view);
+            self.rejoin_nodes(number, &view);
+        }
         if let Some(without) = outdated {
             self.send_command(number, ClusterCommand::ChooseGroup0 { without });
         }
@@ -51,7 +59,11 @@ impl World {
         }
     }
 
-    fn repair_command(&self, view: &ClusterState, attempt: &Attempt) -> Option<ClusterCommand> {
+    pub(super) fn repair_command(
+        &self,
+        view: &ClusterState,
+        attempt: &Attempt,
+    ) -> Option<ClusterCommand> {
         let changes = attempt.changes();
         let restrictions =
             targets::restrictions(view, &self.reports(), changes, Amounts::default());

@@ -32,7 +32,8 @@ pub fn node_id(number: usize, wipes: u64) -> NodeId {
 /// Returns the registration of a node with the given identity.
 pub fn registration(number: usize, id: NodeId, setup: &Setup) -> Registration {
     let wipes = id.as_u128() >> 64;
-    let name = if wipes == 0 { format!("n{number}") } else { format!("n{number}-{wipes}") };
+    let keeps_name = wipes == 0 || setup.has_rejoins;
+    let name = if keeps_name { format!("n{number}") } else { format!("n{number}-{wipes}") };
     let zone = number % setup.zones;
     Registration {
         id,

@@ -35,6 +35,7 @@ pub mod operator;
 pub mod profile;
 pub mod reads;
 pub mod recovery;
+mod rejoin;
 pub mod report;
 pub mod rng;
 pub mod runner;

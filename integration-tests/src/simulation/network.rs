@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use kvcore::GroupId;
 use kvcore::identity::Incarnation;
 use kvcore::message::PeerMessage;
+use placement::NodeId;
 use raft::eraftpb::MessageType;
 
 use super::profile::{MILLIS, Profile, SECONDS};
@@ -15,6 +16,8 @@ use super::rng::Rng;
 #[derive(Clone, Debug)]
 pub struct Envelope {
     pub from: usize,
+    /// The identity that the sending machine had.
+    pub sender: NodeId,
     /// The incarnation of the sending process.
     pub incarnation: Incarnation,
     pub to: usize,
@@ -125,7 +128,7 @@ impl Network {
     /// Returns the arrival times of a message and its duplicates. A lost message is omitted.
     pub fn send(
         &mut self,
-        (from, incarnation, to): (usize, Incarnation, usize),
+        (from, sender, incarnation, to): (usize, NodeId, Incarnation, usize),
         message: PeerMessage,
         now: u64,
         profile: &Profile,
@@ -139,8 +142,15 @@ impl Network {
 
         let sequence = self.sent.entry((from, to)).or_insert(0);
         *sequence += 1;
-        let envelope =
-            Envelope { from, incarnation, to, sequence: *sequence, is_duplicate: false, message };
+        let envelope = Envelope {
+            from,
+            sender,
+            incarnation,
+            to,
+            sequence: *sequence,
+            is_duplicate: false,
+            message,
+        };
         if self.is_reliable {
             return vec![(now + rng.within(&profile.delay), envelope)];
         }

@@ -197,7 +197,7 @@ impl World {
     }
 
     /// Registers the running nodes that are neither in `view` nor evicted.
-    fn register_missing(&mut self, leader: usize, view: &ClusterState) {
+    pub(super) fn register_missing(&mut self, leader: usize, view: &ClusterState) {
         for number in 0..self.nodes.len() {
             let node = &self.nodes[number];
             let evicted = view.departed.get(&node.id).is_some_and(|it| it.is_evicted);
@@ -517,6 +517,10 @@ impl World {
         if self.is_in_any_configuration(self.nodes[number].id) {
             return;
         }
+        self.wipe(number);
+    }
+
+    pub(super) fn wipe(&mut self, number: usize) {
         self.kill(number, MILLIS);
         self.counters.nodes_wiped += 1;
         let node = &mut self.nodes[number];

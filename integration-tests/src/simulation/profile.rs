@@ -432,6 +432,8 @@ pub struct Setup {
     pub factor: Option<u8>,
     /// Whether dead nodes are evicted even without an operator.
     pub has_repairs: bool,
+    /// Whether nodes keep their names when they are wiped, and rejoin automatically.
+    pub has_rejoins: bool,
     /// Set if every partition counts as large, whatever records it has.
     pub large: Option<LargePartitions>,
 }
@@ -470,6 +472,7 @@ impl Setup {
             has_policy_plans: false,
             factor: None,
             has_repairs: false,
+            has_rejoins: false,
             large: None,
         }
     }

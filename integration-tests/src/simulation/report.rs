@@ -195,6 +195,9 @@ counters! {
     living_nodes_removed,
     /// Repairs started by automatic eviction.
     automatic_evictions,
+    automatic_replacements,
+    automatic_joins,
+    automatic_discards,
     /// Upgrades finished.
     upgrades_finished,
     /// View changes, summed over all nodes.

@@ -11,6 +11,7 @@ mod leadership;
 mod membership;
 mod policy;
 mod recovery;
+mod rejoin;
 mod repairs;
 mod reviews;
 mod seeds;

@@ -303,7 +303,7 @@ impl World {
         }
 
         let arrivals = self.network.send(
-            (from, incarnation, to),
+            (from, self.nodes[from].id, incarnation, to),
             message,
             self.now,
             &self.setup.profile,
@@ -319,13 +319,13 @@ impl World {
     /// Delivers a message. A paused process receives it on resume, even if the link is cut by then.
     pub(super) fn arrival(&mut self, envelope: Envelope) -> Result<(), Violation> {
         if self.nodes[envelope.to].process.is_some()
+            && self.nodes[envelope.from].id == envelope.sender
             && self.network.arrives(&envelope, self.now, &mut self.counters)
             && self.is_admitted(&envelope)?
         {
-            let from = self.nodes[envelope.from].id;
             self.deliver_in_order(
                 envelope.to,
-                Event::Peer { from, messages: vec![envelope.message] },
+                Event::Peer { from: envelope.sender, messages: vec![envelope.message] },
             );
         }
         Ok(())

@@ -100,6 +100,7 @@ mod startup;
 mod status;
 mod timing;
 mod transactions;
+mod unattended;
 mod upgrade;
 mod watch;
 mod watch_isolation;

@@ -16,6 +16,9 @@ use crate::interrupts::Interrupts;
 
 pub use watch::follow;
 
+/// The kind of a plan that no operator has started.
+pub const AUTOMATIC_REPAIR: &str = "automatic repair";
+
 /// Arguments of `migrate`.
 #[derive(Debug, clap::Args)]
 pub struct Args {

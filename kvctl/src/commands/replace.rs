@@ -3,13 +3,15 @@
 
 use std::time::{Duration, Instant};
 
-use kvapi::plans::ChangeRequest;
+use kvapi::plans::{ChangeRequest, MIGRATIONS_PATH, Migrations, PlanPhase};
 use kvapi::{Client, Health, NodeStage, NodeStatus};
 use placement::NodeName;
 
 use crate::commands::change::{ApplyArgs, stage};
-use crate::exit::Failure;
+use crate::commands::migrate::{self, AUTOMATIC_REPAIR};
+use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
+use crate::interrupts::Interrupts;
 use crate::output::note;
 
 /// How long to wait for the new node to register. It checks every five seconds whether the old node
@@ -39,12 +41,57 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         }
         None => {
             when.check()?;
-            await_replacement(&globals.client(), &old).await?;
-            let change = ChangeRequest::Replace { old: old.clone(), new: old };
-            // The old replicas are already lost, so there is no grace period to wait for.
-            stage(globals, vec![change], when.with_wait()).await
+            replace_lost(globals, &old, when).await
         }
     }
+}
+
+/// Replaces a dead node with the new node of the same name, or follows the repair that does so.
+async fn replace_lost(globals: &Globals, name: &NodeName, when: ApplyArgs) -> Result<(), Failure> {
+    let client = globals.client();
+    await_replacement(&client, name).await?;
+
+    let mut outcome = Ok(());
+    if find_repair(&client, name).await.is_none() {
+        let change = ChangeRequest::Replace { old: name.clone(), new: name.clone() };
+        // The old replicas are already lost, so there is no grace period to wait for.
+        outcome = stage(globals, vec![change], when.with_wait()).await;
+        if outcome.as_ref().err().is_none_or(|failure| failure.exit == Exit::Interrupted) {
+            return outcome;
+        }
+    }
+
+    // The repair may have started meanwhile, and a repair of further nodes may supersede it.
+    let mut followed = None;
+    while let Some(plan) = find_repair(&client, name).await.filter(|plan| Some(*plan) != followed) {
+        note(&format!("the automatic repair in plan {plan} replaces {name}"));
+        outcome = migrate::follow(globals, plan, true, &mut Interrupts::listen()?).await;
+        if outcome.as_ref().err().is_none_or(|failure| failure.exit == Exit::Interrupted) {
+            break;
+        }
+        followed = Some(plan);
+    }
+    outcome
+}
+
+/// Returns the automatic repair in which the running node of this name replaces, or has replaced, a member.
+async fn find_repair(client: &Client, name: &NodeName) -> Option<u64> {
+    let migrations: Migrations = client.ask(MIGRATIONS_PATH).await.ok()?;
+    let change = format!("replace the dead {name} with the new {name} ({AUTOMATIC_REPAIR})");
+    let plan = migrations.plans.into_iter().find(|plan| plan.changes.contains(&change))?;
+
+    let stage = match plan.phase {
+        PlanPhase::Moving => NodeStage::Replacement,
+        PlanPhase::Published | PlanPhase::Finished => NodeStage::Member,
+        PlanPhase::Aborted => return None,
+    };
+    let nodes = client.status().await.ok()?.nodes;
+    let is_running = |node: &NodeStatus| {
+        node.name == *name
+            && [stage, NodeStage::Member].contains(&node.stage)
+            && node.info.is_some()
+    };
+    nodes.iter().any(is_running).then_some(plan.id)
 }
 
 /// If the old node is dead, waits up to `REGISTRATION_TIMEOUT` for its replacement. A timeout is

@@ -10,8 +10,8 @@ use kvredis::multi::CrossTag;
 use placement::{NodeName, Weight, Zone};
 use storage::StorageSettings;
 
+use super::Machine;
 use super::error::ConfigError;
-use super::machine::Machine;
 use super::sizing;
 use super::sizing::MEMORY_BYTES_MIN;
 use super::value::{ByteSize, HostPort, Origin, Setting, Shape};
@@ -164,6 +164,9 @@ settings! {
     advertise_peer_addr: Option<HostPort> = None;
     /// Comma-separated peer addresses of nodes to contact in order to join the cluster.
     seeds: Vec<HostPort> = Vec::new();
+    /// Regain this node's place in the ring automatically: with an empty data directory, replace the member of the same
+    /// name; after an eviction, discard the data once it is safe, and join again.
+    rejoin: bool = false;
     /// Directory with the node's certificate and key, created by `kvctl credentials`. Enables TLS and token
     /// authentication.
     credentials: Option<PathBuf> = None;

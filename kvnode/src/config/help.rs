@@ -2,7 +2,7 @@
 
 /// The headings of the help and their settings.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
-    ("Node", &["name", "zone", "weight", "data_dir", "seeds"]),
+    ("Node", &["name", "zone", "weight", "data_dir", "seeds", "rejoin"]),
     (
         "Addresses",
         &[

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
+use super::Machine;
 use super::declare::{Config, KEYS, Key, Source};
 use super::error::ConfigError;
 use super::help;
-use super::machine::Machine;
 use super::value::{Setting, Shape};
 
 /// Prefix of all environment variables.

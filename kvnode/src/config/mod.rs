@@ -10,7 +10,6 @@ mod descriptors;
 mod error;
 mod help;
 mod load;
-mod machine;
 mod minimums;
 mod shared;
 mod sizing;

@@ -5,7 +5,7 @@
 
 use kvapi::batch::BATCH_BYTES_MAX;
 
-use super::machine::Machine;
+use super::Machine;
 use super::value::ByteSize;
 
 const MIB: usize = 1 << 20;

@@ -81,6 +81,12 @@ impl Evictor {
                 let _ = self.router.cluster(command, Instant::now() + RESPONSE_TIMEOUT).await;
             }
 
+            for spare in timers.overdue_spares(&view.state, now) {
+                let command = ClusterCommand::Forget(spare);
+                // A failure is retried a second later.
+                let _ = self.router.cluster(command, Instant::now() + RESPONSE_TIMEOUT).await;
+            }
+
             failure = match timers.decide(&view.state, now) {
                 Eviction::None => None,
                 Eviction::RetryLater => failure,

@@ -7,6 +7,7 @@ pub mod commands;
 pub(crate) mod eviction;
 pub mod recovery;
 pub mod registration;
+pub(crate) mod rejoin;
 pub mod scrub;
 pub mod seeds;
 pub(crate) mod survey;

@@ -104,6 +104,8 @@ pub(crate) struct Registrar {
     /// Seeds whose clusters this version cannot join.
     pub unreadable: LogOnce<String>,
     pub alarms: Alarms,
+    /// Whether the node regains its place automatically, so that no operator needs advice.
+    pub rejoins: bool,
 }
 
 impl Registrar {
@@ -200,6 +202,11 @@ impl Registrar {
                 RegistrationState::Departed { is_lost: false } => {
                     tracing::info!("this node has left the cluster");
                 }
+                RegistrationState::Departed { is_lost: true } if self.rejoins => {
+                    tracing::warn!(
+                        "this node was evicted: its data is out of date and is not served"
+                    );
+                }
                 RegistrationState::Departed { is_lost: true } => {
                     tracing::error!("{EVICTED_MESSAGE}");
                 }
@@ -224,6 +231,9 @@ impl Registrar {
         let name = &self.local.registration().name;
         let replaces = |view: Option<&View>| view?.state.predecessor(self.local.id());
         match self.local.view().with(replaces) {
+            Some(_member) if self.rejoins => {
+                tracing::info!(%epoch, "registered as the replacement for {name}, which is down");
+            }
             Some(_member) => tracing::info!(
                 %epoch,
                 "registered as the replacement for {name}, which is down: run `kvctl replace \

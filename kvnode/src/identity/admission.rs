@@ -23,6 +23,7 @@ use tokio::sync::{OnceCell, oneshot, watch};
 
 pub use super::fenced::{Fenced, describe_recovery};
 
+use super::returns::Returns;
 use crate::observability::alarms::Alarms;
 use crate::view::{View, ViewHandle};
 
@@ -88,6 +89,7 @@ struct Peers {
     connections: BTreeMap<NodeId, watch::Sender<()>>,
     /// When a dial to the admitted incarnation last timed out.
     dial_timeouts: BTreeMap<NodeId, Instant>,
+    returns: Returns,
 }
 
 /// Allows one connection to stay open until the permit is revoked.
@@ -258,6 +260,10 @@ impl Admissions {
     ) -> Option<bool> {
         let mut peers = self.peers();
         peers.dial_timeouts.remove(&node);
+        if view.is_some_and(|view| view.state.is_evicted(node)) {
+            peers.returns.record(node, peer.incarnation, Instant::now());
+        }
+
         let current = peers.admitted.get(&node);
         if current == Some(&peer) {
             return Some(false);
@@ -310,6 +316,11 @@ impl Admissions {
     /// then need not wait for a probe.
     pub(crate) fn has_recent_dial_timeout(&self, node: NodeId) -> bool {
         self.peers().dial_timeouts.get(&node).is_some_and(|at| at.elapsed() < DIAL_TIMEOUT_TTL)
+    }
+
+    /// Returns the alarm about evicted nodes that keep restarting, if there are any.
+    pub(crate) fn returning_nodes(&self, view: &View) -> Option<String> {
+        self.peers().returns.alarm(&view.state, Instant::now())
     }
 
     /// Raises the alarm about a peer that must stop.

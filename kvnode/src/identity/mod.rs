@@ -3,3 +3,4 @@
 pub mod admission;
 mod fenced;
 pub mod local;
+mod returns;

@@ -4,26 +4,38 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvapi::alarms::AlarmKind;
+use kvapi::moment::utc;
+use kvapi::words::span;
 use kvcore::Level;
 use kvcore::cluster::{AccessToken, ClusterCommand, Scopes};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
+use super::Node;
 use crate::observability::alarms::Alarms;
 use crate::router::Router;
+use crate::status::millis;
 use crate::tls::Credentials;
 use crate::view::{View, ViewHandle};
 
 /// Interval for checking the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
-/// An alarm is raised when the certificate expires within this time.
-const EXPIRY_WARNING: Duration = Duration::from_secs(60 * 24 * 3600);
 /// Timeout for storing the initial admin token in group 0.
 const SET_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before that is retried.
 const SET_UP_PAUSE: Duration = Duration::from_secs(1);
 /// The name of the initial admin token.
 const FIRST_TOKEN_NAME: &str = "admin";
+
+impl Node {
+    /// Returns whether the certificate has expired by the cluster's time, which one wrong clock does
+    /// not change.
+    #[must_use]
+    pub fn has_expired_certificate(&self) -> bool {
+        let now_s = i64::try_from(self.router.clock_ms() / 1000).unwrap_or(i64::MAX);
+        self.local.credentials().is_some_and(|credentials| credentials.expires_s() < now_s)
+    }
+}
 
 /// Reloads the credentials and sets up the admin token. Runs until the node stops.
 pub(super) async fn maintain_credentials(
@@ -59,10 +71,8 @@ async fn reload(credentials: &Credentials, alarms: &Alarms) {
                 has_failed = false;
                 alarms.set_condition(AlarmKind::CredentialsUnusable, None);
                 if is_new {
-                    let days = credentials.expires_in().as_secs() / (24 * 3600);
-                    tracing::info!(
-                        "new credentials are in use; the certificate expires in {days} days"
-                    );
+                    let left = span(millis(credentials.expires_in()));
+                    tracing::info!("new credentials are in use; the certificate expires in {left}");
                 }
             }
             // The files are replaced one at a time, so they may not match yet.
@@ -79,10 +89,13 @@ async fn reload(credentials: &Credentials, alarms: &Alarms) {
 }
 
 fn warn_of_expiry(credentials: &Credentials, alarms: &Alarms) {
-    let left = credentials.expires_in();
-    let days = left.as_secs() / (24 * 3600);
-    let reason = (left < EXPIRY_WARNING).then(|| {
-        format!("this node's certificate expires in {days} days: renew it with `kvctl credentials renew`, which also warns if the CA is the cause")
+    let reason = credentials.is_renewal_overdue().then(|| {
+        let verb = if credentials.expires_in().is_zero() { "expired" } else { "expires" };
+        let time = utc(u64::try_from(credentials.expires_s()).unwrap_or(0).saturating_mul(1000));
+        format!(
+            "this node's certificate {verb} at {time}: renew it with `kvctl credentials renew`, \
+             which also warns if the CA is the cause"
+        )
     });
     if alarms.set_condition(AlarmKind::CertificateExpiring, reason.clone())
         && let Some(reason) = reason

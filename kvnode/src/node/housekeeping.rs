@@ -250,6 +250,9 @@ pub(super) async fn run_housekeeping(
             let meters = &router.store().activity.tokens;
             meters.tick(Instant::now(), |id| tokens.contains_key(&id));
             meters.note_nodes(&view.state);
+
+            let returning = reporter.parts().local.admissions().returning_nodes(&view);
+            alarms.set_and_log(AlarmKind::EvictedNodeReturns, returning);
         }
         snapshots.expire_idle();
         router.store().scans.remove_expired_cursors();

@@ -3,6 +3,7 @@
 mod backlogs;
 mod compaction;
 mod credentials;
+mod departure;
 mod diagnostics;
 mod fence;
 mod housekeeping;
@@ -72,6 +73,7 @@ use crate::status::node_report::{Reporter, ReporterParts};
 use crate::transport::{Listener, MessageThreads, Peers};
 use crate::view::ViewHandle;
 use crate::watch::Watches;
+pub use departure::Departure;
 use housekeeping::{run_housekeeping, watch_disk, watch_pressure};
 use journal_sync::JournalSync;
 use peer_service::PeerHandler;
@@ -114,6 +116,7 @@ pub struct Node {
     alarms: Alarms,
     transfers: TransferControl,
     registration: watch::Receiver<RegistrationState>,
+    rejoins: bool,
     reporter: Reporter,
     listener: Listener,
     tasks: Tasks,
@@ -138,6 +141,12 @@ impl Node {
 
         fence::check(&config.data_dir)?;
         let (database, boot, identity) = start::open_store(&config).await?;
+        let has_volatile_storage = machine::is_in_memory(&config.data_dir);
+        if has_volatile_storage {
+            tracing::warn!(
+                "the data directory is in memory (tmpfs): its data is lost when the machine restarts"
+            );
+        }
 
         // 2. Establish the node's identity, and create the handles that all parts share.
         let registration = Registration {
@@ -218,6 +227,7 @@ impl Node {
         let (epochs, epoch_hints) = epoch_channel();
         let reporter = Reporter::new(ReporterParts {
             settings: Arc::new(config.shared_settings),
+            has_volatile_storage,
             local: local.clone(),
             peers: peers.clone(),
             core: core.clone(),
@@ -308,6 +318,7 @@ impl Node {
             seeds: seeds.clone(),
             state,
             unreadable: LogOnce::default(),
+            rejoins: config.rejoin,
             alarms: alarms.clone(),
         };
         let views = ViewSource {
@@ -375,6 +386,7 @@ impl Node {
             alarms,
             transfers,
             registration,
+            rejoins: config.rejoin,
             reporter,
             listener,
             tasks,
@@ -396,16 +408,6 @@ impl Node {
         let reclaimed = tokio::task::spawn_blocking(move || database.reclaim_all_space());
         // A panic in that task has already aborted the process.
         let _ = reclaimed.await;
-    }
-
-    /// Waits until the node has left its cluster.
-    pub async fn departed(&self) {
-        let mut state = self.registration.clone();
-        let left = |state: &RegistrationState| matches!(state, RegistrationState::Departed { .. });
-        if state.wait_for(left).await.is_err() {
-            // The registrar exits only when the node stops.
-            std::future::pending::<()>().await;
-        }
     }
 
     #[must_use]

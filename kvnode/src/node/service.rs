@@ -235,6 +235,10 @@ impl AdminService for NodeService {
     }
 
     fn ready(&self) -> Result<(), Vec<String>> {
+        if self.node.has_expired_certificate() {
+            return Err(vec!["this node's certificate has expired".to_owned()]);
+        }
+
         let is_known = |view: Arc<View>| view.node(self.node.id()).is_some();
         match self.node.registration_rejection() {
             Some(rejection) if !self.view().is_some_and(is_known) => Err(vec![rejection]),

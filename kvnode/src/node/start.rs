@@ -67,6 +67,8 @@ pub struct NodeConfig {
     pub client_advertised: String,
     /// Peer addresses of nodes that may belong to the cluster.
     pub seeds: Vec<String>,
+    /// Whether the node regains its place in the ring automatically.
+    pub rejoin: bool,
     pub value_bytes_max: usize,
     /// The settings that `kvctl check` compares between nodes.
     pub shared_settings: BTreeMap<String, String>,

@@ -30,6 +30,11 @@ impl Drop for Tasks {
 impl Node {
     /// Starts the tasks that need only the node's shared handles.
     pub(super) fn spawn_periodic_tasks(&mut self) {
+        if self.rejoins {
+            let rejoiner = self.rejoiner();
+            self.tasks.spawn(rejoiner.run());
+        }
+
         let Self { tasks, router, alarms, core, reporter, .. } = self;
         let view = self.local.view();
 

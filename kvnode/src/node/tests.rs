@@ -57,6 +57,7 @@ fn config(name: &str, dir: &Path) -> NodeConfig {
         shared_settings: Default::default(),
         memory_bytes: 1 << 30,
         disk_reserve_bytes: 0,
+        rejoin: false,
         stall_timeout: None,
         storage: StorageSettings {
             block_cache_bytes: 8 << 20,

@@ -42,9 +42,9 @@ impl Target {
         }
 
         let root = directory.join(ROOT);
-        let (cipher, new_key) = if has_only(directory, "lost+found").map_err(failed)? {
+        let (cipher, new_key) = if has_only(directory, &storage::VOLUME_ENTRIES).map_err(failed)? {
             (key.as_ref().map(|_| Cipher::generate()), key)
-        } else if root.is_dir() && has_only(&root, KEYS).map_err(failed)? {
+        } else if root.is_dir() && has_only(&root, &[KEYS]).map_err(failed)? {
             let key = key.ok_or_else(|| usage("is encrypted: pass --key-file"))?;
             let slot_file = directory.join(slot_path(&key.id()));
             let slot = fs::read(slot_file).map_err(|error| match error.kind() {
@@ -87,10 +87,12 @@ impl Target {
 }
 
 /// Returns whether a directory is missing, or has no entry with another name.
-fn has_only(directory: &Path, name: &str) -> io::Result<bool> {
+fn has_only(directory: &Path, names: &[&str]) -> io::Result<bool> {
     match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
-        entries => Ok(entries?.flatten().all(|it| it.file_name() == name)),
+        entries => {
+            Ok(entries?.flatten().all(|it| names.iter().any(|name| it.file_name() == *name)))
+        }
     }
 }
 

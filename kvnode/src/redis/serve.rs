@@ -28,6 +28,7 @@ use crate::frontend::slots::{Slot, Slots};
 use crate::frontend::state::Frontend;
 use crate::observability::log_once::LogOnce;
 use crate::observability::metrics::resident_bytes;
+use crate::runtime::listen::canonical;
 use crate::service::TransactionService;
 use crate::tls::ConnectionSecurity;
 
@@ -210,8 +211,8 @@ async fn connection(
     let _ = stream.set_nodelay(true);
     let _ =
         SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
-    let address = stream.peer_addr().ok();
-    let local = stream.local_addr().ok();
+    let address = stream.peer_addr().ok().map(canonical);
+    let local = stream.local_addr().ok().map(canonical);
     let entered = tokio::select! {
         biased;
         entered = handshake(stream, &server.frontend) => entered,

@@ -2,7 +2,7 @@
 //! clients get "connection refused" immediately, and try another node.
 
 use std::io;
-use std::net::{Shutdown, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
 use std::os::fd::{BorrowedFd, RawFd};
 
 use socket2::SockRef;
@@ -11,9 +11,20 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 /// Connections that may wait to be accepted.
 const BACKLOG: u32 = 4096;
 
-/// Binds a socket without listening. Port 0 picks a free port.
+/// Binds a socket without listening. Port 0 picks a free port. `[::]` means all addresses of both IP
+/// versions, also on a machine without IPv6.
 pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let is_dual_stack = address.ip() == Ipv6Addr::UNSPECIFIED;
+    let socket = match if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() } {
+        Err(error) if is_dual_stack && error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {
+            return bind((Ipv4Addr::UNSPECIFIED, address.port()).into());
+        }
+        socket => socket?,
+    };
+
+    if is_dual_stack {
+        SockRef::from(&socket).set_only_v6(false)?;
+    }
     // Allow a port that still has connections in `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
@@ -26,6 +37,13 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
 /// Fails if another process has bound the same address and listened first.
 pub fn listen(socket: TcpSocket) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
+}
+
+/// Returns an address as IPv4 if a dual-stack socket has mapped it to IPv6.
+#[must_use]
+pub fn canonical(mut address: SocketAddr) -> SocketAddr {
+    address.set_ip(address.ip().to_canonical());
+    address
 }
 
 /// Shuts down all network sockets before an exit. They stay open for as long as a thread hangs in the kernel, and
@@ -93,6 +111,17 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+
+    #[tokio::test]
+    async fn the_unspecified_ipv6_address_accepts_ipv4_clients_under_their_own_address() {
+        let listener = listen(bind("[::]:0".parse().unwrap()).unwrap()).unwrap();
+        let port = listener.local_addr().unwrap().port();
+
+        let client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.unwrap();
+        let (_, address) = listener.accept().await.unwrap();
+
+        assert_eq!(canonical(address), client.local_addr().unwrap());
+    }
 
     #[test]
     fn a_disconnected_listener_refuses_connections_while_it_is_open() {

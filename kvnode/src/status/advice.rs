@@ -4,6 +4,7 @@
 use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
 use kvapi::alarms::{ActiveAlarm, AlarmKind, Lifetime, Severity};
 use kvapi::upkeep::TimingStatus;
+use kvcore::Level;
 use kvcore::cluster::{Health, returned_node};
 use kvcore::decisions::links::{Links, witness};
 use kvcore::health::Sickness;
@@ -79,6 +80,7 @@ pub fn next_step(
 
     alarm(AlarmKind::DataLeftOut.code())
         .or_else(|| reconnect(view, nodes, reports))
+        .or_else(|| super::warnings::old_releases(view, reports))
         .or_else(|| restart(view, nodes, availability, reports))
         .or_else(|| availability.without_majority.iter().any(is_lost).then(lost))
         .or_else(|| nodes.iter().find_map(|node| join_again(view, node.id)))
@@ -106,6 +108,7 @@ pub fn next_step(
         .or_else(|| alarm(AlarmKind::LeaderChurn.code()))
         .or_else(|| alarms.iter().find(|alarm| waits_for_operator(alarm)).map(action))
         .or_else(|| plan.and_then(|plan| grace(view, plan)))
+        .or_else(|| dead_spare(view, nodes))
 }
 
 fn action(alarm: &ActiveAlarm) -> String {
@@ -201,6 +204,7 @@ fn restart(
             && node.stage != NodeStage::Replacement
             && !evicted.contains(&node.id)
             && view.state.restarted_empty(node.id).is_none()
+            && (!view.state.is_idle_spare(node.id) || is_displaced(reports, node.id))
     };
 
     let is_up = |node: NodeId| view.node(node).is_some_and(|it| it.health == Health::Up);
@@ -241,7 +245,7 @@ fn restart(
         .filter(|(index, node)| down[..*index].iter().all(|it| it.name != node.name));
     let start = format!("restart {}", all_of(names.map(|(_, node)| &node.name)));
     let name = &first.name;
-    if down.len() > 1 && down.len() + 1 == nodes.len() {
+    if down.len() > 1 && nodes.iter().filter(|node| !is_down(node)).count() == 1 {
         let here = nodes.iter().find(|node| node.info.is_some()).map(|node| &node.name)?;
         return Some(format!("{here} cannot reach any other node: query another node, or {start}"));
     }
@@ -285,6 +289,26 @@ fn restart(
         ),
         _ if can_remove(view, first.id) => format!("{start}, or remove it: `kvctl remove {name}`"),
         _ => start,
+    })
+}
+
+/// Advice for a spare that is down, as after the cluster has been shrunk.
+fn dead_spare(view: &View, nodes: &[NodeStatus]) -> Option<String> {
+    let is_removable = |node: &&NodeStatus| {
+        node.stage == NodeStage::Spare
+            && view.state.is_idle_spare(node.id)
+            && can_remove(view, node.id)
+    };
+    let name = &nodes.iter().filter(is_down).find(is_removable)?.name;
+
+    let delay = view.state.settings.repair_after();
+    Some(match delay.filter(|_| view.state.level >= Level::DIRECT_PLANS) {
+        Some(delay) => format!(
+            "none; the spare {name} is forgotten once it has been down for {} (`kvctl remove \
+             {name}` removes it now)",
+            kvapi::words::span(super::millis(delay))
+        ),
+        None => format!("the spare {name} is down: unless you need it, `kvctl remove {name}`"),
     })
 }
 
@@ -441,8 +465,9 @@ fn grow(
     redundancy: &Redundancy,
     reports: &Reports,
 ) -> Option<String> {
-    let is_spare =
-        |node: &&NodeStatus| node.stage == NodeStage::Spare && node.state == NodeState::Spare;
+    let is_spare = |node: &&NodeStatus| {
+        node.stage == NodeStage::Spare && node.state == NodeState::Spare && !is_down(node)
+    };
     let is_short = redundancy.under_replicated || redundancy.needs_more_zones();
     let (spares, unwanted): (Vec<_>, Vec<_>) =
         nodes.iter().filter(is_spare).partition(|it| is_short || !was_taken_out(view, it.id));

@@ -67,6 +67,7 @@ fn raised_by(node: &NodeStatus, alarm: Alarm) -> ActiveAlarm {
                 | AlarmKind::ReplicaOutpaced
                 | AlarmKind::LeaderChurn
                 | AlarmKind::TtlsExtended
+                | AlarmKind::EvictedNodeReturns
         )
     );
     if is_about_others {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
 use kvapi::alarms::AlarmKind;
-use kvcore::report::{OTHER_NODE, Reports};
+use kvcore::report::{OTHER_NODE, RELEASE_TOO_OLD, Reports};
 use placement::{Availability, NodeId, NodeState, Zone};
 
 use super::plans::name_of;
@@ -66,6 +66,12 @@ pub fn is_down(node: &&NodeStatus) -> bool {
 pub fn is_displaced(reports: &Reports, node: NodeId) -> bool {
     let mut reasons = reports.values().filter_map(|report| report.unreachable.get(&node));
     reasons.any(|reason| reason.contains(OTHER_NODE))
+}
+
+/// Whether the process at a node's address does not support the cluster's feature level.
+pub fn runs_old_release(reports: &Reports, node: NodeId) -> bool {
+    let mut reasons = reports.values().filter_map(|report| report.unreachable.get(&node));
+    !reports.contains_key(&node) && reasons.any(|reason| reason.contains(RELEASE_TOO_OLD))
 }
 
 fn now(

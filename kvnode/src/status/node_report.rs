@@ -57,6 +57,7 @@ pub(crate) struct ReporterParts {
     pub disk: Arc<DiskGuard>,
     pub alarms: Alarms,
     pub settings: Arc<BTreeMap<String, String>>,
+    pub has_volatile_storage: bool,
 }
 
 /// The part of a report that needs the disk.
@@ -258,6 +259,8 @@ impl Reporter {
             alarms: self.active_alarms(summaries),
             unreachable: peers.unreachable(),
             relayed: peers.relayed(),
+            has_volatile_storage: self.parts.has_volatile_storage
+                && level >= Level::VOLATILE_STORAGE_REPORTS,
             stats: if level >= Level::NODE_STATS { stats } else { NodeStats::default() },
             redis_rejected: if level >= Level::REDIS_REJECTION_REPORTS {
                 rejections::counts()

@@ -33,7 +33,8 @@ pub fn draft(draft: &Draft) -> DraftAnswer {
     DraftAnswer { changes, preview, refusal: rejection }
 }
 
-fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
+/// Describes what a plan does.
+pub fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
     let Prepared { plan, sizes, .. } = prepared;
     let risks = Risks::new(view, prepared);
     let durations = Durations::of(view, prepared);

@@ -9,6 +9,7 @@ use kvcore::Level;
 use kvcore::cluster::{AccessToken, ClusterState};
 use kvcore::report::Reports;
 
+use super::health_summary::runs_old_release;
 use super::plans::{name_of, with_names};
 use super::words::{all_of, sorted};
 use super::{downtime, zones};
@@ -40,6 +41,8 @@ pub fn find(view: &View, reports: &Reports, now_ms: u64) -> Vec<Warning> {
         (WarningKind::TokenExpiring, expiring_tokens(state, now_ms)),
         (WarningKind::TokenWildcard, wildcard_tokens(state, now_ms)),
         (WarningKind::BackupOverdue, Vec::from_iter(backups(state, now_ms))),
+        (WarningKind::ReleaseTooOld, Vec::from_iter(old_releases(view, reports))),
+        (WarningKind::VolatileStorage, volatile_storage(view, reports)),
     ];
     let warnings = by_kind.map(|(kind, details)| {
         shortened(details, "more like these")
@@ -80,6 +83,29 @@ fn absent_nodes(view: &View, reports: &Reports, now_ms: u64) -> Vec<String> {
     let down = members
         .filter(|it| state.is_down(*it) && !state.is_evicted(*it) && !reports.contains_key(it));
     sorted(down.map(|node| downtime::describe(view, reports, node, now_ms)))
+}
+
+/// Advises the upgrade of the nodes that do not support the cluster's feature level.
+pub(super) fn old_releases(view: &View, reports: &Reports) -> Option<String> {
+    let nodes = view.state.nodes.keys().filter(|node| runs_old_release(reports, **node));
+    let names = sorted(nodes.map(|node| name_of(view, *node)));
+
+    (!names.is_empty()).then(|| {
+        format!(
+            "upgrade {} to ringkv {}: the installed release is too old for feature level {}",
+            all_of(shortened(names, "others")),
+            env!("CARGO_PKG_VERSION"),
+            view.state.level
+        )
+    })
+}
+
+fn volatile_storage(view: &View, reports: &Reports) -> Vec<String> {
+    let volatile = reports.iter().filter(|(_, report)| report.has_volatile_storage);
+    sorted(volatile.map(|(node, _)| {
+        let name = name_of(view, *node);
+        format!("the data of {name} is in memory (tmpfs), and is lost when its machine restarts")
+    }))
 }
 
 fn unsafe_maintenance(view: &View) -> Option<String> {

@@ -24,10 +24,34 @@ pub struct Certificate {
     /// `None` if the certificate has no recognized URI.
     pub subject: Option<Subject>,
     pub host_names: Vec<String>,
-    /// The start of the validity period, in Unix seconds.
+    pub validity: Validity,
+}
+
+/// A certificate's validity period, in Unix seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Validity {
     pub not_before_s: i64,
-    /// The end of the validity period, in Unix seconds.
     pub expires_s: i64,
+}
+
+impl Validity {
+    /// Renewal is overdue in the last sixth of the lifetime. Automatic issuers renew in the last third.
+    const OVERDUE_DIVISOR: i64 = 6;
+    /// Limits that share for long-lived certificates, such as a CA's.
+    const OVERDUE_S_MAX: i64 = 60 * 24 * 3600;
+
+    pub fn lifetime_s(self) -> i64 {
+        self.expires_s.saturating_sub(self.not_before_s)
+    }
+
+    pub fn is_renewal_overdue(self, now_s: i64) -> bool {
+        let threshold_s = (self.lifetime_s() / Self::OVERDUE_DIVISOR).min(Self::OVERDUE_S_MAX);
+        self.expires_s.saturating_sub(now_s) < threshold_s
+    }
+
+    pub fn first_to_expire(self, other: Self) -> Self {
+        if other.expires_s < self.expires_s { other } else { self }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -53,8 +77,10 @@ impl Certificate {
         Ok(Self {
             subject: subject.take(1).next(),
             host_names: host_names.collect(),
-            not_before_s: validity.not_before.timestamp(),
-            expires_s: validity.not_after.timestamp(),
+            validity: Validity {
+                not_before_s: validity.not_before.timestamp(),
+                expires_s: validity.not_after.timestamp(),
+            },
         })
     }
 }
@@ -78,6 +104,18 @@ mod tests {
         for other in ["ringkv://node/", "ringkv://node/a/b", "ringkv://operators", "https://n1", ""]
         {
             assert_eq!(subject_of(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn renewal_is_overdue_in_the_last_sixth_of_the_lifetime_and_the_last_60_days() {
+        const DAY: i64 = 24 * 3600;
+
+        for (days, threshold_s) in [(1, DAY / 6), (90, 15 * DAY), (365, 60 * DAY), (3650, 60 * DAY)]
+        {
+            let validity = Validity { not_before_s: 0, expires_s: days * DAY };
+            assert!(!validity.is_renewal_overdue(days * DAY - threshold_s), "{days} days");
+            assert!(validity.is_renewal_overdue(days * DAY - threshold_s + 1), "{days} days");
         }
     }
 

@@ -37,6 +37,9 @@ pub enum CredentialsError {
     /// A file has invalid contents.
     #[error("{}: {reason}", file.display())]
     Unusable { file: PathBuf, reason: String },
+    /// The certificate's validity begins later than this machine's time.
+    #[error("{}: the certificate is not valid yet: check the system clock", file.display())]
+    NotValidYet { file: PathBuf },
     /// The file contains no CA that the node already trusts.
     #[error(
         "{} contains none of the CAs that this node trusts: check that it belongs to this cluster", file.display()

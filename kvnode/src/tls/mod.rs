@@ -32,7 +32,7 @@ use rustls::{ALL_VERSIONS, NamedGroup, RootCertStore, SupportedProtocolVersion};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-use certificate::{Certificate, Subject};
+use certificate::{Certificate, Subject, Validity};
 use files::{CA_BUNDLE, CERTIFICATE, Contents, FIRST_TOKEN, KEY};
 
 pub use files::CredentialsError;
@@ -58,12 +58,16 @@ struct Shared {
 /// The TLS configuration that was built from the files.
 struct Loaded {
     contents: Contents,
-    ca_certs: Vec<CertificateDer<'static>>,
+    roots: Arc<RootCertStore>,
+    /// The node's certificate, followed by any intermediate certificates.
+    chain: Vec<CertificateDer<'static>>,
+    verifier: Arc<WebPkiServerVerifier>,
     for_clients: TlsAcceptor,
     for_nodes: TlsAcceptor,
     to_nodes: TlsConnector,
     first_token: Option<(AccessTokenId, [u8; 32])>,
-    expires_s: i64,
+    /// The validity of the certificate, or of the CA or intermediate that expires before it.
+    validity: Validity,
     host_names: Vec<String>,
     /// Why peers reject the certificate, if they do. A node without peers works all the same.
     peer_rejection: Option<String>,
@@ -101,8 +105,7 @@ impl Credentials {
     }
 
     /// Reloads the files, and returns whether they have changed. Invalid files leave the current
-    /// credentials in use, and so do the files of another cluster: the new CA bundle must include a
-    /// CA that is already trusted.
+    /// credentials in use, and so do the files of another cluster.
     ///
     /// # Errors
     /// [`CredentialsError`] names the invalid file.
@@ -113,8 +116,7 @@ impl Credentials {
             return Ok(false);
         }
         let loaded = Loaded::read(contents, &shared.directory, &shared.node)?;
-        let trusted = &shared.loaded.load().ca_certs;
-        if !loaded.ca_certs.iter().any(|ca| trusted.contains(ca)) {
+        if !shared.loaded.load().is_same_cluster(&loaded) {
             let file = shared.directory.join(CA_BUNDLE);
             return Err(CredentialsError::OtherCluster { file });
         }
@@ -144,13 +146,25 @@ impl Credentials {
     /// Returns the certificate's expiry time in Unix seconds.
     #[must_use]
     pub fn expires_s(&self) -> i64 {
-        self.shared.loaded.load().expires_s
+        self.shared.loaded.load().validity.expires_s
+    }
+
+    /// Returns the lifetime in seconds of the certificate that expires then.
+    #[must_use]
+    pub fn lifetime_s(&self) -> i64 {
+        self.shared.loaded.load().validity.lifetime_s()
+    }
+
+    /// Returns whether the certificate should have been renewed by now.
+    #[must_use]
+    pub fn is_renewal_overdue(&self) -> bool {
+        self.shared.loaded.load().validity.is_renewal_overdue(now_s())
     }
 
     /// Returns the time until the certificate or its CA expires, or zero if it has expired.
     #[must_use]
     pub fn expires_in(&self) -> Duration {
-        let left = self.shared.loaded.load().expires_s - now_s();
+        let left = self.expires_s() - now_s();
         Duration::from_secs(u64::try_from(left).unwrap_or(0))
     }
 
@@ -245,6 +259,13 @@ fn require_node_certificate(
 }
 
 impl Loaded {
+    /// Returns whether `next` keeps a trusted CA, or has a certificate that verifies under the trusted
+    /// CAs. A CA is its name and key, so it stays the same when its certificate is reissued.
+    fn is_same_cluster(&self, next: &Self) -> bool {
+        let keeps_ca = next.roots.roots.iter().any(|ca| self.roots.roots.contains(ca));
+        keeps_ca || verify(&self.verifier, &next.chain).is_ok()
+    }
+
     fn read(
         contents: Contents,
         directory: &std::path::Path,
@@ -292,10 +313,9 @@ impl Loaded {
         let verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let verifier = verifier.build().map_err(|error| fails(&error))?;
-        let any_node = ServerName::try_from(ANY_NODE).expect("a valid DNS name");
-        verifier
-            .verify_server_cert(own, intermediates, &any_node, &[], UnixTime::now())
-            .map_err(|error| unusable(CERTIFICATE, explain_own_error(&error, &certificate)))?;
+        verify(&verifier, &chain).map_err(|error| {
+            explain_own_error(&error, &certificate, directory.join(CERTIFICATE))
+        })?;
 
         let client =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
@@ -303,13 +323,10 @@ impl Loaded {
         let peer_rejection = node.verify_client_cert(own, intermediates, UnixTime::now()).err().map(|error| {
             format!("other nodes reject connections with this certificate, which needs the usage clientAuth: {error}")
         });
-        let expiry = |it: &CertificateDer<'_>| Certificate::parse(it).ok().map(|it| it.expires_s);
-        let last_ca = ca_certs.iter().filter_map(expiry).max();
-        let expires_s = intermediates
-            .iter()
-            .filter_map(expiry)
-            .chain(last_ca)
-            .fold(certificate.expires_s, i64::min);
+        let validity_of = |it: &CertificateDer<'_>| Some(Certificate::parse(it).ok()?.validity);
+        let last_ca = ca_certs.iter().filter_map(validity_of).max_by_key(|it| it.expires_s);
+        let issuers = intermediates.iter().filter_map(validity_of).chain(last_ca);
+        let validity = issuers.fold(certificate.validity, Validity::first_to_expire);
         let client = client.allow_unauthenticated().build().map_err(|error| fails(&error))?;
         let server = |versions: &[&'static SupportedProtocolVersion], verifier| {
             let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
@@ -324,7 +341,8 @@ impl Loaded {
         // verified against the current certificates.
         for_nodes.session_storage = Arc::new(NoServerSessionStorage {});
         for_nodes.send_tls13_tickets = 0;
-        let to_nodes = to_nodes(&provider, roots, chain, key).map_err(|error| fails(&error))?;
+        let to_nodes = to_nodes(&provider, Arc::clone(&roots), chain.clone(), key)
+            .map_err(|error| fails(&error))?;
 
         let first_token = match &contents.first_token {
             None => None,
@@ -337,12 +355,14 @@ impl Loaded {
         };
         Ok(Self {
             contents,
-            ca_certs,
+            roots,
+            chain,
+            verifier,
             for_clients: TlsAcceptor::from(Arc::new(for_clients)),
             for_nodes: TlsAcceptor::from(Arc::new(for_nodes)),
             to_nodes: TlsConnector::from(Arc::new(to_nodes)),
             first_token,
-            expires_s,
+            validity,
             host_names: certificate.host_names,
             peer_rejection,
         })
@@ -377,19 +397,35 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     certificates.map_err(|_| "not a complete PEM file".to_owned())
 }
 
+/// Verifies a node's certificate chain as a peer would.
+fn verify(
+    verifier: &WebPkiServerVerifier,
+    chain: &[CertificateDer<'_>],
+) -> Result<(), rustls::Error> {
+    let (own, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+    let any_node = ServerName::try_from(ANY_NODE).expect("a valid DNS name");
+    verifier.verify_server_cert(own, intermediates, &any_node, &[], UnixTime::now()).map(drop)
+}
+
 /// Explains why peers would reject this node's own certificate.
-fn explain_own_error(error: &rustls::Error, certificate: &Certificate) -> String {
-    let now_s = now_s();
-    if certificate.expires_s <= now_s {
-        return "the certificate has expired: renew it with `kvctl credentials renew`".to_owned();
+fn explain_own_error(
+    error: &rustls::Error,
+    certificate: &Certificate,
+    file: PathBuf,
+) -> CredentialsError {
+    use rustls::CertificateError::{NotValidYet, NotValidYetContext};
+
+    if let rustls::Error::InvalidCertificate(NotValidYet | NotValidYetContext { .. }) = error {
+        return CredentialsError::NotValidYet { file };
     }
-    if certificate.not_before_s > now_s {
-        return "the certificate is not valid yet: check the system clock".to_owned();
-    }
-    format!(
-        "other nodes would reject the certificate: {error}; check that {CA_BUNDLE} contains its \
-         CA"
-    )
+    let reason = match certificate.validity.expires_s <= now_s() {
+        true => "the certificate has expired: renew it with `kvctl credentials renew`".to_owned(),
+        false => format!(
+            "other nodes would reject the certificate: {error}; check that {CA_BUNDLE} contains \
+             its CA"
+        ),
+    };
+    CredentialsError::Unusable { file, reason }
 }
 
 fn now_s() -> i64 {

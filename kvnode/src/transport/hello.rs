@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use kvapi::stream::Stream;
 use kvcore::cluster::Health;
-use kvcore::report::OTHER_NODE;
-use kvcore::{ClusterId, codec};
+use kvcore::report::{OTHER_NODE, RELEASE_TOO_OLD};
+use kvcore::{ClusterId, Level, codec};
 use placement::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -55,6 +55,14 @@ pub struct Hello {
     pub peer_address: String,
     /// The node that the dialer expects, or `None` if it has only an address.
     pub expected: Option<NodeId>,
+}
+
+impl Hello {
+    fn of(local: &LocalNode, expected: Option<NodeId>, channel: Channel) -> Self {
+        let name = local.registration().name.clone();
+        let peer_address = local.registration().peer_address.clone();
+        Self { channel, name, peer_address, expected }
+    }
 }
 
 /// Body of the response to a [`Hello`].
@@ -119,6 +127,9 @@ pub enum ConnectError {
     /// The node at the address belongs to another cluster.
     #[error("{address} belongs to cluster {peer_cluster}, this node to {local_cluster}")]
     OtherCluster { address: String, local_cluster: ClusterId, peer_cluster: ClusterId },
+    /// The node at the address does not support the cluster's feature level.
+    #[error("the node at {address} {RELEASE_TOO_OLD} for feature level {level}")]
+    ReleaseTooOld { address: String, level: Level },
     /// The admission exchange failed.
     #[error("{address} is not admitted: {source}")]
     NotAdmitted { address: String, source: AdmissionError },
@@ -134,7 +145,7 @@ impl ConnectError {
             Self::Unreachable { .. } => "unreachable",
             Self::TimedOut { .. } => "silent",
             Self::Untrusted { .. } => "untrusted",
-            Self::Protocol { .. } => "protocol",
+            Self::Protocol { .. } | Self::ReleaseTooOld { .. } => "protocol",
             Self::Rejected { .. } => "refused",
             Self::OtherNode { .. } => "other_node",
             Self::OtherCluster { .. } => "other_cluster",
@@ -160,7 +171,40 @@ pub(super) async fn dial(
     expected: Option<NodeId>,
     channel: Channel,
 ) -> Result<AdmittedConnection, ConnectError> {
-    admit(local, address, handshake(local, address, expected, channel).await?).await
+    let error = match handshake(local, address, expected, channel).await {
+        Ok(framed) => return admit(local, address, framed).await,
+        Err(error) => error,
+    };
+
+    let level = Sender::of(local).level;
+    let was_closed = matches!(
+        error,
+        ConnectError::Protocol { source: FrameError::Truncated | FrameError::Io(_), .. }
+    );
+    if was_closed && level > Level::INITIAL {
+        let found = Box::pin(probe_level(local, address)).await;
+        if found.is_some_and(|found| found < level) {
+            return Err(ConnectError::ReleaseTooOld { address: address.to_owned(), level });
+        }
+    }
+    Err(error)
+}
+
+/// Sends a handshake that every release accepts, and returns the feature level of the response. A release
+/// silently closes a connection whose level it does not support.
+async fn probe_level(local: &LocalNode, address: &str) -> Option<Level> {
+    let (stream, _) = open(local, address, || connect(address)).await.ok()?;
+    let (read_half, mut writer) = split(stream);
+    let sender = Sender { level: Level::INITIAL, ..Sender::of(local) };
+    let hello = Hello::of(local, None, Channel::Requests);
+
+    let exchange = async {
+        writer.write_all(&handshake_frame_from(&sender, FrameKind::Hello, &hello)).await.ok()?;
+        writer.flush().await.ok()?;
+        FrameReader::new(read_half).next().await.ok()?
+    };
+    let response = timeout(local.view().scaled(HANDSHAKE_TIMEOUT), exchange).await.ok()??;
+    Some(response.sender.level)
 }
 
 /// Runs the admission exchange on a connection that this node has dialed.
@@ -203,12 +247,7 @@ pub(super) async fn handshake_over<F: Future<Output = Result<TcpStream, ConnectE
     let (read_half, mut writer) = split(stream);
     let mut reader = FrameReader::new(read_half);
 
-    let hello = Hello {
-        channel,
-        name: local.registration().name.clone(),
-        peer_address: local.registration().peer_address.clone(),
-        expected,
-    };
+    let hello = Hello::of(local, expected, channel);
     let sender = Sender::of(local);
     let handshake_frame = handshake_frame_from(&sender, FrameKind::Hello, &hello);
     let exchange = async {

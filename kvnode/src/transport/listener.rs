@@ -263,7 +263,7 @@ impl Remote {
 impl Connection {
     async fn serve(self, stream: TcpStream) -> Result<(), Closed> {
         socket::configure(&stream).map_err(FrameError::Io)?;
-        let address = stream.peer_addr().ok().map(|address| address.ip());
+        let address = stream.peer_addr().ok().map(|address| address.ip().to_canonical());
         let (stream, cert_name) = self.authenticate(stream).await?;
         let descriptor = descriptor_of(&stream);
         let (read_half, mut writer) = split(stream);

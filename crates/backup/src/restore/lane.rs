@@ -237,17 +237,7 @@ pub fn encode_records(records: &[Item]) -> Bytes {
     bytes.freeze()
 }
 
-/// Returns how much temporary space a restore uses by default. Files in a tmpfs count toward a container's memory limit.
+/// Returns how much temporary space a restore uses by default.
 pub(super) fn default_temp_bytes(directory: &Path) -> u64 {
-    const TMPFS_MAGIC: u64 = 0x0102_1994;
-    let Ok(status) = rustix::fs::statfs(directory) else { return 0 };
-    let memory_limit =
-        || std::fs::read_to_string("/sys/fs/cgroup/memory.max").ok()?.trim().parse::<u64>().ok();
-    let by_memory = (status.f_type as u64 == TMPFS_MAGIC)
-        .then(memory_limit)
-        .flatten()
-        .map_or(u64::MAX, |it| it / 4);
-    (status.f_bavail.saturating_mul(status.f_bsize as u64) / 2)
-        .min(by_memory)
-        .min(TEMP_BYTES_DEFAULT_MAX)
+    crate::source::usable_temp_bytes(directory).min(TEMP_BYTES_DEFAULT_MAX)
 }

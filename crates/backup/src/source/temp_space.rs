@@ -27,10 +27,10 @@ pub struct TempShare {
 }
 
 impl TempSpace {
-    /// Allows half of the free space in `TMPDIR`, for up to `readers` at a time. If the free space
+    /// Allows the usable space in `TMPDIR`, for up to `readers` at a time. If the free space
     /// is unknown, only one reader at a time may use temporary files.
     pub fn for_readers(readers: usize) -> Arc<Self> {
-        Self::new(free_bytes(&std::env::temp_dir()).unwrap_or(0) / 2, readers)
+        Self::new(usable_temp_bytes(&std::env::temp_dir()), readers)
     }
 
     fn new(bytes_max: u64, readers: usize) -> Arc<Self> {
@@ -78,6 +78,16 @@ impl Drop for TempShare {
         if !self.was_denied() {
             self.space.permits.add_permits(1);
         }
+    }
+}
+
+/// Returns half of a directory's free space. If its files are kept in memory, it is at most a quarter of
+/// the memory that this process may use.
+pub fn usable_temp_bytes(directory: &Path) -> u64 {
+    let half_free = free_bytes(directory).unwrap_or(0) / 2;
+    match machine::is_in_memory(directory) {
+        true => half_free.min(machine::Machine::detect().memory_bytes / 4),
+        false => half_free,
     }
 }
 

@@ -123,6 +123,7 @@ fn change_plans(
             plans::record_signals(state, plan, signals, at_ms)
         }
         ClusterCommand::Evict(node) => plans::evict(state, node),
+        ClusterCommand::Forget(node) => plans::forget(state, node),
         ClusterCommand::RetireGroup0 { epoch } => voters::retire_group0(state, epoch),
         ClusterCommand::ChooseGroup0 { without } => voters::choose_again(state, &without),
         ClusterCommand::RaiseLevel { to, supported_by } => raise_level(state, to, &supported_by),

@@ -145,6 +145,7 @@ pub fn bootstrap_state(bootstrap: &BootstrapSpec) -> Result<ClusterState, Bootst
         last_backup_ms: None,
         last_point_ms: None,
         restrictions: placement::Restrictions::default(),
+        vacancies: BTreeMap::new(),
         weighting: placement::Weighting::default(),
     })
 }

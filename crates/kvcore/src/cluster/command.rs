@@ -162,6 +162,8 @@ pub enum ClusterCommand {
         measurements: Option<Measurements>,
         restrictions: Box<Restrictions>,
     },
+    /// Removes an idle spare that is down from the directory. It may register again.
+    Forget(NodeId),
 }
 
 impl ClusterCommand {
@@ -201,6 +203,7 @@ impl ClusterCommand {
             | Self::CreateAccessToken { .. }
             | Self::RevokeAccessToken(_)
             | Self::Overtake
+            | Self::Forget(_)
             | Self::KeepLaterRing(_) => {}
         }
     }
@@ -224,6 +227,8 @@ impl ClusterCommand {
             Self::StageAll(changes) => level_of(changes),
             Self::StageMeasured { .. } => Level::POLICY_PLANS,
             Self::StageRestricted { .. } => Level::RESTRICTED_PLANS,
+            Self::Forget(_) => Level::DIRECT_PLANS,
+            Self::Apply(proposal) if proposal.is_direct => Level::DIRECT_PLANS,
             Self::Apply(proposal) if proposal.may_lower_factor => Level::POLICY_PLANS,
             Self::Apply(proposal) if proposal.kind == PlanKind::Repair => {
                 level_of(&proposal.changes).max(Level::REPAIRS)
@@ -289,6 +294,9 @@ pub struct PlanProposal {
     /// The operator's override for a rollback that lowers the replication factor.
     #[serde(with = "Since::<16>")]
     pub may_lower_factor: bool,
+    /// Whether the changes were not staged. The draft then keeps its other changes.
+    #[serde(with = "Since::<18>")]
+    pub is_direct: bool,
 }
 
 impl PlanProposal {
@@ -307,6 +315,7 @@ impl PlanProposal {
             at_ms,
             snapshot_bytes: BTreeMap::new(),
             may_lower_factor: false,
+            is_direct: false,
         }
     }
 }

@@ -52,7 +52,7 @@ pub(crate) use repairs::replacement_in;
 pub use rules::{is_repair, returned_node};
 pub use settings::{ClusterSettings, SettingsChange, TransferLimits};
 pub use state::{
-    ClusterState, Departure, EpochRecord, Health, NodeRecord, Registration, ViewError,
+    ClusterState, Departure, EpochRecord, Health, NodeRecord, Registration, Vacancy, ViewError,
     check_successor,
 };
 pub use survivors::{SurvivingReplica, history_of, is_part_of, newest_state};

@@ -12,7 +12,9 @@ mod proposal;
 mod publish;
 mod rollback;
 
-pub(super) use departures::{evict, record_departure, remove_from_directory, stop_waiting_for};
+pub(super) use departures::{
+    evict, forget, record_departure, remove_from_directory, stop_waiting_for,
+};
 pub(super) use draft::stage_changes;
 pub(super) use moves::allocate_replica_id;
 pub(super) use progress::{advance, cancel, end_grace, pause, record_signals};

@@ -108,7 +108,10 @@ impl ClusterState {
         let chosen = plan.and_then(|plan| replacement_in(plan, old));
 
         let new = chosen.into_iter().chain(self.successor(old)).find(|new| !self.is_down(*new));
-        match new.and_then(|new| self.spec(new)) {
+        let planned = plan.filter(|_| self.level >= Level::REJOINS).zip(new);
+        // The plan may have given the replacement another weight than it has registered.
+        let planned = planned.and_then(|(plan, new)| plan.topology.get(new)).cloned();
+        match planned.or_else(|| self.spec(new?)) {
             Some(new) => Change::ReplaceLost { old, new },
             None => Change::Remove(old),
         }

@@ -139,6 +139,16 @@ pub struct ClusterState {
     /// The nodes that could not receive replicas when a change was last staged.
     #[serde(with = "Since::<17>")]
     pub restrictions: Restrictions,
+    /// The members that were evicted without a replacement, until a node of the same name joins.
+    #[serde(with = "Since::<18>")]
+    pub vacancies: BTreeMap<NodeName, Vacancy>,
+}
+
+/// The place that an evicted member had in the ring.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Vacancy {
+    pub zone: Zone,
+    pub weight: Weight,
 }
 
 /// The record of a node that left the cluster.
@@ -287,6 +297,21 @@ impl ClusterState {
         self.ring.topology().get(node).is_some()
             || self.plans.iter().any(is_joining)
             || self.group0.iter().any(|member| member.node == node)
+    }
+
+    /// Returns whether a node is a spare without replicas, which no plan or staged change involves.
+    #[must_use]
+    pub fn is_idle_spare(&self, node: NodeId) -> bool {
+        let open_plans = self.plans.iter().filter(|plan| !plan.is_over());
+        let changes = open_plans.flat_map(|plan| &plan.changes).chain(&self.draft);
+        let is_involved = changes.flat_map(Change::nodes).any(|named| named == node)
+            || self.open_moves().any(|mv| mv.is_on(node))
+            || self.group0_former.iter().any(|member| member.node == node);
+
+        self.nodes.contains_key(&node)
+            && !self.is_needed(node)
+            && !self.is_evicted(node)
+            && !is_involved
     }
 
     fn all_voting_members(&self) -> impl Iterator<Item = &Member> {

@@ -136,6 +136,16 @@ impl EvictionTimers {
         state.blockers(repair).into_keys().filter_map(since).any(|since| now.since(*since) >= delay)
     }
 
+    /// Returns the idle spares that have been down for the repair delay.
+    #[must_use]
+    pub fn overdue_spares(&self, state: &ClusterState, now: Time) -> Vec<NodeId> {
+        let delay = state.settings.repair_after().filter(|_| state.level >= Level::DIRECT_PLANS);
+        let Some(delay) = delay else { return Vec::new() };
+
+        let overdue = self.unplanned_since.iter().filter(|(_, since)| now.since(**since) >= delay);
+        overdue.map(|(node, _)| *node).filter(|node| state.is_idle_spare(*node)).collect()
+    }
+
     /// Returns the nodes to exclude if group 0's voters should be chosen again, or `None` if no
     /// change is due.
     #[must_use]
@@ -146,7 +156,7 @@ impl EvictionTimers {
 
 /// Returns the changes of a repair that evicts these nodes. It keeps the joins of the plan that it
 /// supersedes if they are part of a repair, or if it would otherwise have too few nodes.
-fn repair_changes(state: &ClusterState, lost: &BTreeSet<NodeId>) -> Vec<Change> {
+pub(super) fn repair_changes(state: &ClusterState, lost: &BTreeSet<NodeId>) -> Vec<Change> {
     let mut changes: Vec<Change> = lost.iter().map(|node| state.eviction_of(*node)).collect();
 
     if let Some(plan) = state.moving_plan().filter(|_| state.level >= Level::RESTRICTED_PLANS) {
@@ -306,7 +316,7 @@ pub fn repair_delay(state: &ClusterState, node: NodeId) -> Option<Duration> {
 
 fn obstacle(state: &ClusterState, node: NodeId) -> Option<RepairObstacle> {
     let zone = &state.ring.topology().get(node)?.zone;
-    if state.ring.replication_factor().get() < 3 && !can_rebuild_without(state, node) {
+    if !can_rebuild(state, node) {
         return Some(RepairObstacle::TooFewReplicas);
     }
 
@@ -315,6 +325,11 @@ fn obstacle(state: &ClusterState, node: NodeId) -> Option<RepairObstacle> {
     // it.
     let is_down = in_zone.len() > 1 && in_zone.iter().all(|other| state.is_down(other.id));
     is_down.then(|| RepairObstacle::ZoneDown(zone.clone()))
+}
+
+/// Returns whether the replication factor allows a repair of a member's replicas.
+pub(super) fn can_rebuild(state: &ClusterState, node: NodeId) -> bool {
+    state.ring.replication_factor().get() >= 3 || can_rebuild_without(state, node)
 }
 
 /// Returns whether a node owns nothing, or a partition whose other voters form a majority. Below three

@@ -9,6 +9,7 @@ pub mod links;
 pub mod maintenance;
 pub mod readiness;
 pub mod recovery;
+pub mod rejoin;
 pub mod stalled_exit;
 pub mod survey;
 pub mod targets;

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use migration::{Phase, Plan};
 use placement::NodeId;
 
-use crate::cluster::ClusterState;
+use crate::cluster::{ClusterState, replacement_in};
 use crate::ids::GroupId;
 use crate::read_gate::ReadGate;
 
@@ -20,10 +21,12 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 pub enum LocalGroup {
     /// The node has no replica.
     Missing,
-    /// The replica has no known leader.
+    /// The replica is a voter without a known leader.
     Leaderless,
     /// The replica is a voter with a known leader, and has not caught up yet.
     CatchingUp,
+    /// The replica does not vote.
+    Learner { has_leader: bool },
     /// Any other replica with a known leader.
     Led,
 }
@@ -34,6 +37,7 @@ impl LocalGroup {
     #[must_use]
     pub fn of(has_leader: bool, gate: &ReadGate, was_ready: bool) -> Self {
         match has_leader {
+            _ if gate.is_learner() => Self::Learner { has_leader },
             false => Self::Leaderless,
             true if !was_ready && gate.is_catching_up() => Self::CatchingUp,
             true => Self::Led,
@@ -43,7 +47,8 @@ impl LocalGroup {
 
 /// Checks that a node can reach another member, if there is one, and that every local group with a
 /// reachable majority has a leader and has caught up. Groups without a majority are ignored,
-/// because no other node could serve them either.
+/// because no other node could serve them either. A node that replaces a member must also vote in its
+/// groups, because a platform takes readiness as permission to stop the next node.
 ///
 /// `failing` holds, for each peer that the node has dialed, how long dialing has been failing. A hung
 /// peer keeps its connections, so `is_silent` reports it long before that.
@@ -57,6 +62,14 @@ pub fn check(
     is_silent: impl Fn(NodeId) -> bool,
     local: impl Fn(GroupId) -> LocalGroup,
 ) -> Result<(), Vec<String>> {
+    if state.is_evicted(this_node) {
+        return Err(vec!["this node was evicted".to_owned()]);
+    }
+    if is_replacing(state, this_node, &local) {
+        let reason = "this node replaces a member, and does not vote in all its partitions yet";
+        return Err(vec![reason.to_owned()]);
+    }
+
     let fails = |node: NodeId| failing.get(&node).map(|time| *time >= UNREACHABLE_AFTER);
     let dialled: Vec<bool> = state.ring.nodes().iter().filter_map(|it| fails(it.id)).collect();
     if !dialled.is_empty() && !dialled.contains(&false) {
@@ -82,9 +95,11 @@ pub fn check(
         LocalGroup::Missing => {
             Some(format!("{} has no replica on this node yet", group.describe()))
         }
-        LocalGroup::Leaderless => Some(format!("{} has no known leader", group.describe())),
+        LocalGroup::Leaderless | LocalGroup::Learner { has_leader: false } => {
+            Some(format!("{} has no known leader", group.describe()))
+        }
         LocalGroup::CatchingUp => Some(format!("{} is catching up", group.describe())),
-        LocalGroup::Led => None,
+        LocalGroup::Learner { has_leader: true } | LocalGroup::Led => None,
     });
 
     let mut reasons: Vec<String> = missing.by_ref().take(REASONS_MAX).collect();
@@ -92,6 +107,31 @@ pub fn check(
         reasons.push(format!("{more} more groups"));
     }
     if reasons.is_empty() { Ok(()) } else { Err(reasons) }
+}
+
+/// Returns whether a node takes a member's place, and does not yet vote wherever that member did.
+fn is_replacing(
+    state: &ClusterState,
+    this_node: NodeId,
+    local: impl Fn(GroupId) -> LocalGroup,
+) -> bool {
+    let lacks_vote = |group: GroupId| {
+        let is_member = state.members(group).iter().any(|member| member.node == this_node);
+        is_member && matches!(local(group), LocalGroup::Missing | LocalGroup::Learner { .. })
+    };
+    let is_unfinished = |plan: &Plan| match plan.phase {
+        Phase::Moving => true,
+        Phase::Published { .. } => {
+            let partitions = plan.moves.iter().map(|mv| GroupId::of_partition(mv.partition));
+            partitions.chain([GroupId::CLUSTER]).any(lacks_vote)
+        }
+        Phase::Finished { .. } | Phase::Aborted { .. } => false,
+    };
+    let is_replacement_in =
+        |plan: &&Plan| plan.leaving().any(|old| replacement_in(plan, old) == Some(this_node));
+
+    state.predecessor(this_node).is_some()
+        || state.plans.iter().filter(is_replacement_in).any(is_unfinished)
 }
 
 fn has_majority(state: &ClusterState, group: GroupId, counts: impl Fn(NodeId) -> bool) -> bool {

@@ -306,6 +306,7 @@ fn commands_of_rebalance(cluster: &InternedState, primary: NodeId) -> Vec<Cluste
         at_ms: 0,
         snapshot_bytes: BTreeMap::new(),
         may_lower_factor: false,
+        is_direct: false,
     };
     vec![ClusterCommand::StageAll(changes), ClusterCommand::Apply(Box::new(proposal))]
 }

@@ -184,6 +184,33 @@ fn a_store_is_recreated_only_if_the_first_start_did_not_finish() {
 #[test]
 fn the_root_of_a_new_volume_counts_as_empty() {
     let directory = tempfile::tempdir().unwrap();
-    fs::create_dir(directory.path().join("lost+found")).unwrap();
+    for entry in ["lost+found", ".snapshot", ".zfs"] {
+        fs::create_dir(directory.path().join(entry)).unwrap();
+    }
     open(directory.path());
+}
+
+#[test]
+fn a_discarded_directory_gets_a_new_identity_and_keeps_other_files() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path();
+    let (database, _, first) = try_open(path).unwrap();
+    database.accept_cluster(ClusterId(5), &view(5)).unwrap();
+    drop(database);
+    for name in ["PEERS", "audit.log"] {
+        fs::write(path.join(name), "").unwrap();
+    }
+
+    for marker in ["FENCED", "OUTDATED"] {
+        fs::write(path.join(marker), "").unwrap();
+        assert!(crate::discard_directory(path).is_err(), "{marker}");
+        fs::remove_file(path.join(marker)).unwrap();
+    }
+    crate::discard_directory(path).unwrap();
+    let (database, _, second) = try_open(path).unwrap();
+    drop(database);
+
+    assert!(second.node != first.node && second.cluster.is_none());
+    assert!(path.join("audit.log").exists() && !path.join("PEERS").exists());
+    assert_eq!(try_open(path).unwrap().2, second);
 }

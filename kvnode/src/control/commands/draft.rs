@@ -64,7 +64,7 @@ async fn prepared(
 }
 
 /// Computes the plan for a draft on a blocking thread.
-async fn prepared_with(
+pub(super) async fn prepared_with(
     view: &Arc<View>,
     draft: Vec<Change>,
     reports: Reports,
@@ -148,8 +148,7 @@ pub(super) async fn add_to_draft(
 /// Fails if the request names a node that is unknown, or is not in the state that the change
 /// requires.
 pub fn to_stage(view: &View, changes: &[ChangeRequest]) -> Result<Vec<Change>, CommandError> {
-    let changes = changes.iter().map(|change| change_of(view, change));
-    let mut changes = changes.collect::<Result<Vec<_>, _>>()?;
+    let mut changes = resolve_changes(view, changes)?;
     // Repeating a command with `--now` is not a conflict.
     let is_staged = |change: &Change| view.state.draft.contains(change);
     changes.retain(|change| !matches!(change, Change::ReplaceLost { .. }) || !is_staged(change));
@@ -161,12 +160,23 @@ pub fn to_stage(view: &View, changes: &[ChangeRequest]) -> Result<Vec<Change>, C
     let is_ring_evicted = view.state.evicted_members().len() == view.ring.nodes().len();
     let joins = |change: &Change| is_ring_evicted && matches!(change, Change::Join(_));
     if changes.iter().any(|change| change.lost().is_some() || joins(change)) {
-        let named: Vec<_> =
-            view.state.draft.iter().chain(&changes).flat_map(Change::nodes).collect();
-        let pending = view.state.pending_evictions().into_iter();
-        changes.extend(pending.filter(|change| change.nodes().all(|node| !named.contains(&node))));
+        add_pending_evictions(view, &view.state.draft, &mut changes);
     }
     Ok(changes)
+}
+
+pub(super) fn resolve_changes(
+    view: &View,
+    changes: &[ChangeRequest],
+) -> Result<Vec<Change>, CommandError> {
+    changes.iter().map(|change| change_of(view, change)).collect()
+}
+
+/// Adds the unpublished evictions whose nodes are named neither in `staged` nor in `changes`.
+pub(super) fn add_pending_evictions(view: &View, staged: &[Change], changes: &mut Vec<Change>) {
+    let named: Vec<_> = staged.iter().chain(&*changes).flat_map(Change::nodes).collect();
+    let pending = view.state.pending_evictions().into_iter();
+    changes.extend(pending.filter(|change| change.nodes().all(|node| !named.contains(&node))));
 }
 
 /// Returns the reason why a node cannot be evicted: it is not down, or group 0 has no leader that

@@ -3,6 +3,7 @@
 //! This node computes a plan from its own view. Group 0 accepts or rejects the plan, by the state
 //! and the rules that are current when it applies the command.
 
+mod direct;
 mod draft;
 mod error;
 mod maintenance;
@@ -29,6 +30,7 @@ use crate::service::AdminService;
 use crate::status::plans::last_in_grace;
 use crate::view::View;
 
+pub use direct::{forget, start};
 pub use draft::{apply, clear, draft, draft_in, stage, stage_factor, to_stage};
 pub use error::CommandError;
 pub use maintenance::{MaintenanceChange, set_maintenance};
@@ -207,7 +209,8 @@ pub async fn finish_upgrade(
         return Err(CommandError::NotUpgraded { nodes: waiting_for });
     }
     let to = levels.values().copied().min().unwrap_or(before);
-    let supported_by = levels.into_keys().collect();
+    let dead_spares = view.state.nodes.keys().filter(|node| is_dead_spare(&view.state, **node));
+    let supported_by = levels.into_keys().chain(dead_spares.copied()).collect();
     submit(service, ClusterCommand::RaiseLevel { to, supported_by }, deadline).await?;
     wait_until_visible(service, |state| state.level >= to).await;
     Ok((before, to))
@@ -235,10 +238,18 @@ async fn supported_levels(
 /// respond.
 #[must_use]
 pub fn not_upgraded(state: &ClusterState, levels: &BTreeMap<NodeId, Level>) -> Vec<NodeId> {
-    let supports_more = |node: &NodeId| levels.get(node).is_some_and(|level| *level > state.level);
+    let supports_more = |node: &NodeId| match levels.get(node) {
+        Some(level) => *level > state.level,
+        None => is_dead_spare(state, *node),
+    };
     let mut waiting: Vec<_> = state.nodes.iter().filter(|(node, _)| !supports_more(node)).collect();
     waiting.sort_by(|(_, one), (_, other)| one.registration.name.cmp(&other.registration.name));
     waiting.into_iter().map(|(&node, _)| node).collect()
+}
+
+/// Such a spare has no data, so it does not block an upgrade. It can return only with the new release.
+fn is_dead_spare(state: &ClusterState, node: NodeId) -> bool {
+    state.is_down(node) && state.is_idle_spare(node)
 }
 
 /// Proposes a plan to group 0, and waits until it is visible in the local view.

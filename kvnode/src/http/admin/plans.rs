@@ -5,10 +5,11 @@ use std::sync::Arc;
 use axum::extract::State;
 use kvapi::ProblemCode;
 use kvapi::plans::{
-    ApplyRequest, ClearRequest, ClusterSettings, Done, DraftAnswer, MIGRATIONS_PATH, Migrations,
-    ORDER_PATH, PLAN_APPLY_PATH, PLAN_CLEAR_PATH, PLAN_PATH, PLAN_STAGE_PATH, PlanActionRequest,
-    PlanAnswer, REMOVE_NODE_PATH, ROLLBACK_CHECK_PATH, RemoveNodeRequest, SETTINGS_PATH,
-    SettingsRequest, StageRequest, WHY_PATH, WhyAnswer,
+    ApplyRequest, ClearRequest, ClusterSettings, Done, DraftAnswer, FORGET_NODE_PATH,
+    MIGRATIONS_PATH, Migrations, ORDER_PATH, PLAN_APPLY_PATH, PLAN_CLEAR_PATH, PLAN_PATH,
+    PLAN_STAGE_PATH, PLAN_START_PATH, PlanActionRequest, PlanAnswer, REMOVE_NODE_PATH,
+    ROLLBACK_CHECK_PATH, RemoveNodeRequest, SETTINGS_PATH, SettingsRequest, StageRequest,
+    StartPlanRequest, StartPlanResponse, WHY_PATH, WhyAnswer,
 };
 use kvcore::cluster::{ClusterRejection, SettingsChange};
 use kvcore::settings::{ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX};
@@ -132,6 +133,45 @@ pub async fn apply(
     let plan =
         commands::apply(app.admin(), base_epoch, &digest, params.disk_rule(), deadline).await;
     Ok(Json(PlanAnswer { plan: plan.map_err(|error| app.rejection(error))?.get() }))
+}
+
+/// Start a plan without staging it. Other staged changes stay staged.
+#[utoipa::path(
+    post,
+    path = PLAN_START_PATH,
+    params(DraftParams),
+    request_body = StartPlanRequest,
+    responses((status = 200, description = "The plan has started, or would be accepted", body = StartPlanResponse))
+)]
+pub async fn start_plan(
+    State(app): State<Arc<App>>,
+    Params(params): Params<DraftParams>,
+    Deadline(deadline): Deadline,
+    Json(request): Json<StartPlanRequest>,
+) -> Reply<StartPlanResponse> {
+    let started = commands::start(app.admin(), &request, params.disk_rule(), deadline).await;
+    let started = started.map_err(|error| app.rejection(error))?;
+
+    let preview = preview::preview(&started.view, &started.prepared);
+    Ok(Json(StartPlanResponse::new(started.plan.map(PlanId::get), preview)))
+}
+
+/// Forget a spare that is down. It may register again.
+#[utoipa::path(
+    post,
+    path = FORGET_NODE_PATH,
+    request_body = RemoveNodeRequest,
+    responses((status = 200, description = "The spare is forgotten", body = Done))
+)]
+pub async fn forget_node(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(RemoveNodeRequest { node }): Json<RemoveNodeRequest>,
+) -> Reply<Done> {
+    let forgotten = commands::forget(app.admin(), &node, deadline).await;
+    forgotten.map_err(|error| app.rejection(error))?;
+    Ok(Json(Done {}))
 }
 
 /// Remove a node that is not in the ring, immediately and permanently.

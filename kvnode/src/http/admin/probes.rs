@@ -96,6 +96,11 @@ pub async fn metrics(State(app): State<Arc<App>>, _: Params<NoParams>) -> impl I
         let name = "ringkv_certificate_expiry_timestamp_seconds";
         let help = "Expiry time of this node's certificate, in Unix seconds.";
         gauge(&mut text, name, help, &[(String::new(), credentials.expires_s() as f64)]);
+
+        let name = "ringkv_certificate_lifetime_seconds";
+        let help =
+            "Length of the validity period that ends at this node's certificate expiry time.";
+        gauge(&mut text, name, help, &[(String::new(), credentials.lifetime_s() as f64)]);
     }
 
     for keys in app.admin().hot_keys(false, Instant::now()).await.values() {

@@ -36,6 +36,7 @@ use crate::frontend::quotas::ConnectionQuotas;
 use crate::frontend::rejection::ApiError;
 use crate::http::kv::multiplex::UpgradedStream;
 use crate::observability::metrics::Closed;
+use crate::runtime::listen::canonical;
 
 /// The shutdown signals that a connection receives, and the activity that it reports.
 pub struct Signals {
@@ -73,7 +74,7 @@ enum Event {
 pub async fn serve(stream: TcpStream, server: &Arc<HttpServer>, signals: Signals) {
     // Fails only if the connection is already closed.
     let _ = stream.set_nodelay(true);
-    let address = stream.peer_addr().ok();
+    let address = stream.peer_addr().ok().map(canonical);
 
     let secured = tokio::select! {
         biased;

@@ -26,6 +26,7 @@ use super::overload::is_for_operators;
 use crate::frontend::accept::handshake;
 use crate::frontend::quotas::ConnectionQuotas;
 use crate::frontend::rejection::overloaded;
+use crate::runtime::listen::canonical;
 
 /// The time within which the request must arrive.
 const REQUEST_WAIT: Duration = Duration::from_millis(500);
@@ -42,7 +43,7 @@ struct Connection {
 pub async fn serve(stream: TcpStream, server: &Arc<HttpServer>) {
     let app = &server.app;
     let deadline = Instant::now() + REQUEST_WAIT;
-    let address = stream.peer_addr().ok();
+    let address = stream.peer_addr().ok().map(canonical);
     let Ok(Some((stream, entrance))) = timeout_at(deadline, handshake(stream, app)).await else {
         return;
     };

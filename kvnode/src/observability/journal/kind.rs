@@ -109,6 +109,7 @@ impl Kind {
             Command::EndGrace { .. } => &[Self::PlanGraceEnded],
             Command::Configure(_) => &[Self::SettingsChanged],
             Command::Evict(_) => &[Self::NodeEvicted],
+            Command::Forget(_) => &[Self::NodeLeft],
             Command::RaiseLevel { .. } => &[Self::UpgradeFinished],
             Command::BeginMaintenance { .. } | Command::SetMaintenance { .. } => {
                 &[Self::MaintenanceOn, Self::MaintenanceOff]

@@ -128,7 +128,8 @@ impl Journal {
         let mut subject = None;
         if let ClusterCommand::SetMaintenance { node: named, .. }
         | ClusterCommand::BeginMaintenance { node: named, .. }
-        | ClusterCommand::Evict(named) = command
+        | ClusterCommand::Evict(named)
+        | ClusterCommand::Forget(named) = command
         {
             node = Some(*named);
         }

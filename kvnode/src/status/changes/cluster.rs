@@ -91,6 +91,13 @@ fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
         lines.push(Line::info(text).event(Kind::NodeRegistered).with_node(now.name.as_str()));
     }
 
+    for (id, record) in &old.nodes {
+        if !new.nodes.contains_key(id) && !new.departed.contains_key(id) {
+            let line = Line::info("spare was forgotten: it may register again");
+            lines.push(line.event(Kind::NodeLeft).with_node(record.registration.name.as_str()));
+        }
+    }
+
     for (id, departure) in &new.departed {
         if old.departed.get(id) != Some(departure) {
             let namesake = new.node_named(&departure.name);

@@ -60,6 +60,7 @@ impl Cluster {
             tokens: parts.tokens,
             snapshot_bytes: Default::default(),
             may_lower_factor: false,
+            is_direct: false,
             copies_min: 0,
             at_ms: 2000,
         })

@@ -27,6 +27,17 @@ pub(crate) fn evict(state: &mut ClusterState, node: NodeId) -> Applied {
     Ok(ClusterOutcome::Done)
 }
 
+/// Removes an idle spare that is down. No departure is recorded, so the node may register again.
+pub(crate) fn forget(state: &mut ClusterState, node: NodeId) -> Applied {
+    check_down(state, node)?;
+    if state.nodes.contains_key(&node) && !state.is_idle_spare(node) {
+        return Err(ClusterRejection::InRing { node });
+    }
+
+    remove_from_directory(state, node);
+    Ok(ClusterOutcome::Done)
+}
+
 /// Removes a node from the directory (`state.nodes`) and records its departure, unless the node is
 /// still needed.
 pub(crate) fn record_departure(

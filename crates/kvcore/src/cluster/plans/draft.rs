@@ -13,12 +13,7 @@ use crate::cluster::state::ClusterState;
 
 /// Adds changes to the draft atomically.
 pub(crate) fn stage_changes(state: &mut ClusterState, changes: Vec<Change>) -> Applied {
-    let mut staged: BTreeSet<Subject> = state.draft.iter().flat_map(Change::subjects).collect();
-    match changes.iter().flat_map(Change::subjects).find(|it| !staged.insert(*it)) {
-        Some(Subject::Node(node)) => return Err(ClusterRejection::AlreadyStaged { node }),
-        Some(subject) => return Err(ClusterRejection::SubjectStaged { subject }),
-        None => {}
-    }
+    check_not_staged(state.draft.iter().flat_map(Change::subjects).collect(), &changes)?;
     if state.draft.len() + changes.len() > CHANGES_MAX {
         return Err(ClusterRejection::DraftFull);
     }
@@ -56,6 +51,33 @@ pub(super) fn restage_for_repair(
     repair: &[Change],
 ) {
     state.draft.retain(|change| outlives(change, repair));
+    restage(state, restaged);
+}
+
+/// Updates the draft for a direct plan. Only the changes that the plan makes itself leave the draft.
+pub(super) fn restage_for_direct(state: &mut ClusterState, restaged: Vec<Change>, plan: &[Change]) {
+    state.draft.retain(|change| !plan.contains(change));
+    restage(state, restaged);
+}
+
+/// Rejects a direct plan if a different change of one of its subjects is staged.
+pub(super) fn check_no_conflict(draft: &[Change], plan: &[Change]) -> Result<(), ClusterRejection> {
+    let others = draft.iter().filter(|change| !plan.contains(change));
+    check_not_staged(others.flat_map(Change::subjects).collect(), plan)
+}
+
+fn check_not_staged(
+    mut staged: BTreeSet<Subject>,
+    changes: &[Change],
+) -> Result<(), ClusterRejection> {
+    match changes.iter().flat_map(Change::subjects).find(|it| !staged.insert(*it)) {
+        Some(Subject::Node(node)) => Err(ClusterRejection::AlreadyStaged { node }),
+        Some(subject) => Err(ClusterRejection::SubjectStaged { subject }),
+        None => Ok(()),
+    }
+}
+
+fn restage(state: &mut ClusterState, restaged: Vec<Change>) {
     let mut staged: BTreeSet<Subject> = state.draft.iter().flat_map(Change::subjects).collect();
     for change in restaged {
         if change.subjects().all(|it| staged.insert(it)) && state.draft.len() < CHANGES_MAX {

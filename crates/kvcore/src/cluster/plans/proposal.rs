@@ -7,7 +7,9 @@ use migration::{Phase, Plan, PlanId, PlanKind, Stage, Step};
 use placement::{Change, NodeId, PartitionId, Restrictions, Ring, RingDiff};
 
 use super::Applied;
-use super::draft::{is_same_draft, restage_for_repair, supersede_moving};
+use super::draft::{
+    check_no_conflict, is_same_draft, restage_for_direct, restage_for_repair, supersede_moving,
+};
 use super::moves::moves_of;
 use super::policy::policy_change;
 use super::publish::{has_only_evicted_nodes, next_ring};
@@ -53,6 +55,9 @@ fn supersedes(state: &ClusterState, proposal: &PlanProposal) -> bool {
 
 /// Checks that an operator's proposal has the staged changes, and no others but a blocked repair's.
 fn check_draft(state: &ClusterState, proposal: &PlanProposal) -> Result<(), ClusterRejection> {
+    if proposal.is_direct {
+        return check_no_conflict(&state.draft, &proposal.changes);
+    }
     if proposal.kind != PlanKind::Changes || is_same_draft(&proposal.changes, &state.draft) {
         return Ok(());
     }
@@ -137,6 +142,7 @@ fn create_plan(state: &mut ClusterState, proposal: PlanProposal) -> Applied {
     let changes = plan.changes.clone();
     match is_automatic {
         true => restage_for_repair(state, restaged, &changes),
+        false if proposal.is_direct => restage_for_direct(state, restaged, &changes),
         false => state.draft = restaged,
     }
     state.plans.push(plan);

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use migration::{
     Advance, Member, Phase, Plan, PlanId, PlanKind, PolicyChange, Transition, may_publish,
 };
-use placement::{Epoch, NodeId, PartitionId, Ring, RingSnapshot, SnapshotParts, Topology};
+use placement::{
+    Change, Epoch, NodeId, NodeName, PartitionId, Ring, RingSnapshot, SnapshotParts, Topology,
+};
 
 use super::Applied;
 use crate::cluster::command::{ClusterOutcome, ClusterRejection};
 use crate::cluster::rules::{check_lost_nodes_are_down, sync_zones};
-use crate::cluster::state::{ClusterState, Departure, EpochRecord};
+use crate::cluster::state::{ClusterState, Departure, EpochRecord, Vacancy};
 use crate::cluster::voters::choose_group0;
 use crate::level::Level;
 
@@ -47,6 +49,7 @@ pub(crate) fn publish(
     assert_eq!(replicas.len(), state.replicas.len(), "the number of partitions never changes");
 
     let awaited = state.awaited_nodes();
+    state.vacancies = next_vacancies(state, plan);
     state.replicas = replicas;
     state.history.push(EpochRecord {
         epoch: ring.epoch(),
@@ -123,6 +126,25 @@ fn next_replicas(
     };
     let partitions = ring.partition_bits().partitions();
     partitions.map(|it| table.owner_ids(it).map(|node| member(it, node)).collect()).collect()
+}
+
+/// Returns the vacancies once a plan's ring is published.
+fn next_vacancies(state: &ClusterState, plan: &Plan) -> BTreeMap<NodeName, Vacancy> {
+    let mut vacancies = state.vacancies.clone();
+    if state.level < Level::REJOINS {
+        return vacancies;
+    }
+
+    for member in state.ring.nodes() {
+        if plan.changes.contains(&Change::Remove(member.id)) {
+            let vacancy = Vacancy { zone: member.zone.clone(), weight: member.weight };
+            vacancies.insert(member.name.clone(), vacancy);
+        }
+    }
+    for member in plan.topology.nodes() {
+        vacancies.remove(&member.name);
+    }
+    vacancies
 }
 
 /// Marks a plan's lost nodes as evicted, so that they cannot rejoin. Nodes that a partition without

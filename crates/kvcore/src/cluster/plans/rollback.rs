@@ -40,6 +40,7 @@ pub fn rollback_proposal(
         at_ms,
         snapshot_bytes: BTreeMap::new(),
         may_lower_factor: false,
+        is_direct: false,
     })
 }
 

@@ -1,10 +1,12 @@
 //! Tests of plan commands: priorities between plans, rejections, and reuse of replicas.
 
 mod blocked_repairs;
+mod direct;
 mod malformed;
 mod names;
 mod policy;
 mod recoveries;
+mod rejoins;
 mod repairs;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -217,6 +219,7 @@ fn a_rollback_that_leaves_fewer_replicas_is_rejected_like_any_plan() {
         digest: base.checksum(),
         snapshot_bytes: Default::default(),
         may_lower_factor: false,
+        is_direct: false,
         changes: Vec::new(),
         topology: base.topology().clone(),
         tokens: base.tokens().collect(),

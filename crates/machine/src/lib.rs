@@ -61,11 +61,22 @@ impl Machine {
     }
 }
 
+/// Returns whether a directory's files are kept in memory. They then count toward a container's memory
+/// limit, and are lost when the machine restarts.
+#[must_use]
+pub fn is_in_memory(directory: &Path) -> bool {
+    const TMPFS_MAGIC: u64 = 0x0102_1994;
+    const RAMFS_MAGIC: u64 = 0x8584_58f6;
+
+    let status = rustix::fs::statfs(directory);
+    status.is_ok_and(|status| matches!(status.f_type as u64, TMPFS_MAGIC | RAMFS_MAGIC))
+}
+
 /// Reads a file; `None` if that fails.
 type Read<'a> = &'a dyn Fn(&Path) -> Option<String>;
 
 /// Returns the lower of the physical memory and the cgroup limit.
-pub(super) fn memory(read: Read<'_>) -> (u64, MemorySource) {
+fn memory(read: Read<'_>) -> (u64, MemorySource) {
     let physical = read(Path::new("/proc/meminfo")).and_then(|text| field(&text, "MemTotal:"));
     let (bytes, source) = match physical {
         Some(kibibytes) => (kibibytes.saturating_mul(1024), MemorySource::Physical),
@@ -173,3 +184,6 @@ fn field(text: &str, name: &str) -> Option<u64> {
         if words.next()? == name { words.next()?.parse().ok() } else { None }
     })
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,209 @@
+//! Decides how a node that rejoins automatically regains its place in the ring.
+//!
+//! Such a node proposes its own plan, which group 0 checks like any other. An evicted node first
+//! discards its data and starts with a new identity.
+
+use std::collections::BTreeSet;
+
+use migration::{AbortReason, Phase, Plan, PlanId};
+use placement::{Change, NodeId, NodeSpec, PartitionId};
+use thiserror::Error;
+
+use super::eviction::{Attempt, can_rebuild, repair_changes};
+use crate::cluster::{ClusterState, Recovery};
+use crate::ids::ReplicaId;
+use crate::level::Level;
+use crate::report::{NodeReport, RaftReport, RaftRole, ReplicaReport, Reports};
+
+/// What a node outside the ring should propose.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RejoinStep {
+    /// A repair in which the node replaces the dead member of the same name.
+    Replace(Attempt),
+    /// A direct plan in which the node takes the place of the evicted member of the same name.
+    Join(Change),
+    /// Cancels the join of an earlier node of the same name, which has lost its disk meanwhile.
+    Cancel(PlanId),
+}
+
+/// Returns the next step of `this_node`, or `None` if it has nothing to propose now.
+#[must_use]
+pub fn next_step(state: &ClusterState, this_node: NodeId) -> Option<RejoinStep> {
+    if state.is_needed(this_node) || state.is_evicted(this_node) || state.is_down(this_node) {
+        return None;
+    }
+
+    match state.predecessor(this_node) {
+        Some(member) => replacement(state, member, this_node),
+        None => join(state, this_node),
+    }
+}
+
+fn replacement(state: &ClusterState, member: NodeId, this_node: NodeId) -> Option<RejoinStep> {
+    if state.level < Level::REPAIRS || !state.is_down(member) || !can_rebuild(state, member) {
+        return None;
+    }
+    // An operator wants this member gone, and its replacement would stay.
+    let moving = state.moving_plan();
+    if moving.is_some_and(|plan| plan.changes.contains(&Change::Drain(member))) {
+        return Some(RejoinStep::Replace(Attempt::Evict(evictions_with(state, member, None))));
+    }
+
+    // A repair that evicts the member and makes progress is not superseded.
+    let is_evicting = moving.is_some_and(|plan| plan.lost().any(|lost| lost == member));
+    if is_evicting && state.blocked_repair().is_none() {
+        return None;
+    }
+
+    let weight = state.ring.topology().get(member)?.weight;
+    let new = NodeSpec { weight, ..state.spec(this_node)? };
+    Some(RejoinStep::Replace(Attempt::Evict(evictions_with(state, member, Some(new)))))
+}
+
+/// Returns the changes of a repair that evicts `member` and the nodes that the unpublished plan evicts.
+fn evictions_with(state: &ClusterState, member: NodeId, new: Option<NodeSpec>) -> Vec<Change> {
+    let others = state.moving_plan().into_iter().flat_map(Plan::lost);
+    let lost = others.chain([member]).collect();
+
+    let mut changes = repair_changes(state, &lost);
+    changes.retain(|change| change.lost() != Some(member));
+    changes.push(match new {
+        Some(new) => Change::ReplaceLost { old: member, new },
+        None => Change::Remove(member),
+    });
+    changes
+}
+
+fn join(state: &ClusterState, this_node: NodeId) -> Option<RejoinStep> {
+    let spec = state.spec(this_node)?;
+    let vacancy = state.vacancies.get(&spec.name)?;
+
+    if let Some(plan) = state.moving_plan() {
+        let is_stuck = matches!(
+            &plan.changes[..],
+            [Change::Join(earlier)] if state.restarted_empty(earlier.id) == Some(this_node)
+        );
+        return is_stuck.then_some(RejoinStep::Cancel(plan.id));
+    }
+    if state.plans.iter().any(|plan| plan.is_in_progress() || has_turned_away(plan, this_node)) {
+        return None;
+    }
+
+    let former = NodeSpec { zone: vacancy.zone.clone(), weight: vacancy.weight, ..spec };
+    Some(RejoinStep::Join(Change::Join(former)))
+}
+
+/// Returns whether a plan that added the node was cancelled or has failed.
+fn has_turned_away(plan: &Plan, node: NodeId) -> bool {
+    let Phase::Aborted { reason, .. } = &plan.phase else { return false };
+    let is_named = plan.changes.iter().flat_map(Change::nodes).any(|named| named == node);
+    is_named && !matches!(reason, AbortReason::Superseded(_))
+}
+
+/// The reason why an evicted node keeps its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum DiscardObstacle {
+    #[error("the cluster's upgrade is not finished")]
+    LevelTooLow,
+    #[error("its eviction is not complete")]
+    StillMember,
+    #[error("the new replicas of partition {0} are not verified yet")]
+    Unverified(PartitionId),
+    #[error("not all replicas of partition {0} are healthy")]
+    Unhealthy(PartitionId),
+    #[error("it may have writes that a recovery has lost")]
+    Recovered,
+    #[error("its replica of partition {0} may have writes that the cluster lacks")]
+    OtherHistory(PartitionId),
+}
+
+impl DiscardObstacle {
+    /// Returns whether only an operator may discard the data.
+    #[must_use]
+    pub fn is_permanent(self) -> bool {
+        match self {
+            Self::Recovered | Self::OtherHistory(_) => true,
+            Self::LevelTooLow | Self::StillMember | Self::Unverified(_) | Self::Unhealthy(_) => {
+                false
+            }
+        }
+    }
+}
+
+/// Checks that an evicted node may destroy all its replicas (I9 and I14). `own` is its report, and
+/// `reports` are fresh reports of the other nodes.
+///
+/// # Errors
+/// Returns a permanent obstacle if there is one, and otherwise the first obstacle.
+pub fn check_discard(
+    state: &ClusterState,
+    this_node: NodeId,
+    own: &NodeReport,
+    reports: &Reports,
+) -> Result<(), DiscardObstacle> {
+    let is_dropped_by = |recovery: &Recovery| {
+        let drops = |it: &ReplicaReport| recovery.drops(it.partition, ReplicaId(it.raft.replica));
+        recovery.lost_nodes.contains_key(&this_node) || own.replicas.iter().any(drops)
+    };
+    if state.recoveries.iter().any(is_dropped_by) {
+        return Err(DiscardObstacle::Recovered);
+    }
+    for replica in &own.replicas {
+        check_history(replica, reports)?;
+    }
+
+    if state.level < Level::REJOINS {
+        return Err(DiscardObstacle::LevelTooLow);
+    }
+    let is_former_voter = state.group0_former.iter().any(|member| member.node == this_node);
+    if !state.is_evicted(this_node) || state.is_needed(this_node) || is_former_voter {
+        return Err(DiscardObstacle::StillMember);
+    }
+    if let Some(mv) = state.open_moves().find(|mv| mv.lose.is_some_and(|it| it.node == this_node)) {
+        return Err(DiscardObstacle::Unverified(mv.partition));
+    }
+
+    let mut partitions = own.replicas.iter().map(|replica| replica.partition);
+    match partitions.find(|partition| !are_owners_healthy(state, *partition, reports)) {
+        Some(partition) => Err(DiscardObstacle::Unhealthy(partition)),
+        None => Ok(()),
+    }
+}
+
+fn check_history(own: &ReplicaReport, reports: &Reports) -> Result<(), DiscardObstacle> {
+    let replicas = reports.values().filter_map(|report| report.replica(own.partition));
+    let leaders = replicas.map(|it| &it.raft).filter(|raft| raft.role == RaftRole::Leader);
+    let is_ahead = leaders
+        .max_by_key(|leader| leader.term)
+        .is_some_and(|leader| own.raft.commit > leader.last || own.raft.last_term > leader.term);
+
+    match own.raft.is_set_aside || is_ahead {
+        true => Err(DiscardObstacle::OtherHistory(own.partition)),
+        false => Ok(()),
+    }
+}
+
+/// Returns whether all owners respond, are the only voters, and follow one leader that knows of no
+/// difference between them.
+fn are_owners_healthy(state: &ClusterState, partition: PartitionId, reports: &Reports) -> bool {
+    let owners: BTreeSet<NodeId> = state.replicas_of(partition).iter().map(|it| it.node).collect();
+    let replica_of = |node: NodeId| -> Option<&RaftReport> {
+        let report = reports.get(&node).filter(|report| report.stall().is_none())?;
+        Some(&report.replica(partition)?.raft)
+    };
+    let Some(replicas) = owners.iter().map(|it| replica_of(*it)).collect::<Option<Vec<_>>>() else {
+        return false;
+    };
+    let Some(leader) = replicas.iter().find(|raft| raft.role == RaftRole::Leader) else {
+        return false;
+    };
+
+    let is_healthy = |raft: &&RaftReport| {
+        raft.voters.iter().copied().collect::<BTreeSet<_>>() == owners
+            && raft.voters_outgoing.is_empty()
+            && raft.term == leader.term
+            && raft.difference.is_none()
+            && !raft.is_set_aside
+    };
+    replicas.iter().all(is_healthy)
+}

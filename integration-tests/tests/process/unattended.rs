@@ -1,0 +1,7 @@
+//! A platform that sees only probes and exit codes, restarts every node, loses volumes and renews
+//! certificates.
+
+mod certificates;
+mod rejoin;
+mod spares;
+mod startup;
