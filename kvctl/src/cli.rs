@@ -14,10 +14,11 @@ use tokio::runtime::Builder;
 
 use self::guesses::Correction;
 use crate::commands::{
-    backup, batch, bench, check, compact, completion, credentials, debug, del, dev, drain, du,
-    events, export, get, hot, import, init, join, limit, log_level, migrate, mirror, node, plan,
-    put, read_only, rebalance, recover, remove, replace, replication_factor, restore, reweight,
-    rezone, ring, scan, scrub, settings, simulate, slow, status, token, txn, undo, upgrade, watch,
+    apply, backup, batch, bench, check, compact, completion, credentials, debug, del, dev, drain,
+    du, events, export, get, hot, import, init, join, kubernetes, limit, log_level, migrate,
+    mirror, node, plan, put, read_only, rebalance, recover, remove, replace, replication_factor,
+    restore, reweight, rezone, ring, scan, scrub, settings, simulate, slow, status, token, txn,
+    undo, upgrade, watch,
 };
 use crate::exit::{Exit, Failure};
 use crate::globals::{FormatArg, Globals};
@@ -45,6 +46,10 @@ pub enum Command {
     Dev(dev::Args),
     /// Initialise a new cluster.
     Init(init::Args),
+    /// Make the cluster match a file that declares its nodes and settings.
+    Apply(apply::Args),
+    /// Run a Job of the Helm chart.
+    Kubernetes(kubernetes::Args),
     /// Show the cluster status and the recommended next step.
     Status(status::Args),
     /// List and inspect nodes.
@@ -159,6 +164,7 @@ impl Cli {
                 | Command::Simulate(_)
                 | Command::Completion(_)
                 | Command::Dev(_)
+                | Command::Kubernetes(_)
                 | Command::Mirror(_)
         );
         if !is_offline {
@@ -172,6 +178,8 @@ impl Cli {
         match self.command {
             Command::Dev(args) => block_on(dev::run(globals, args)),
             Command::Init(args) => block_on(init::run(globals, args)),
+            Command::Apply(args) => block_on(apply::run(globals, args)),
+            Command::Kubernetes(args) => block_on(kubernetes::run(globals, args)),
             Command::Status(args) => block_on(status::run(globals, args)),
             Command::Node(args) => block_on(node::run(globals, args)),
             Command::Ring(args) => block_on(ring::run(globals, args)),

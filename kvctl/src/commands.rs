@@ -1,5 +1,6 @@
 //! One module per command.
 
+pub mod apply;
 pub mod backup;
 pub mod batch;
 pub mod bench;
@@ -20,6 +21,7 @@ pub mod hot;
 pub mod import;
 pub mod init;
 pub mod join;
+pub mod kubernetes;
 pub mod limit;
 pub mod log_level;
 pub mod migrate;

@@ -13,6 +13,7 @@
 //! its data.
 
 mod any_node;
+mod apply;
 mod auto_repair;
 mod backup;
 mod backup_cuts;

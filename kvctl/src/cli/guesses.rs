@@ -98,7 +98,7 @@ const COMMAND_HINTS: &[(&[&str], &str)] = &[
          `kvctl node maintenance off NODE` lets it lead again",
     ),
     (
-        &["apply", "plan commit", "migrate apply", "migrate start"],
+        &["plan commit", "migrate apply", "migrate start"],
         "`kvctl plan apply` applies the staged changes",
     ),
     (

@@ -6,7 +6,7 @@ use clap::Command;
 /// compatibility test finds the commands.
 pub const GROUPS: &[(&str, &[&str])] = &[
     ("Key commands", &["get", "put", "del", "scan", "watch", "batch", "txn"]),
-    ("Setup commands", &["dev", "init", "completion"]),
+    ("Setup commands", &["dev", "init", "apply", "kubernetes", "completion"]),
     (
         "Monitoring commands",
         &["status", "check", "events", "node", "ring", "hot", "du", "slow", "log-level", "debug"],

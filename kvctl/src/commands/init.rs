@@ -65,15 +65,15 @@ pub struct Args {
 }
 
 /// The flags that determine the number of partitions.
-#[derive(Clone, Copy, Debug, clap::Args)]
-struct Sizing {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::Args)]
+pub(super) struct Sizing {
     /// Largest number of nodes that you plan for; chooses the number of partitions.
     #[arg(long, value_name = "N", value_parser = parse_planned_nodes)]
-    planned_nodes: Option<u32>,
+    pub planned_nodes: Option<u32>,
     /// Largest data size that you plan for, before replication, such as 10TiB; chooses the number
     /// of partitions.
     #[arg(long, value_name = "SIZE", value_parser = parse_planned_data_size)]
-    planned_data_size: Option<u64>,
+    pub planned_data_size: Option<u64>,
     /// Number of partitions, a power of two; cannot be changed later [default: 256, or enough for
     /// the planned size].
     #[arg(
@@ -81,12 +81,12 @@ struct Sizing {
         value_parser = parse_partitions,
         conflicts_with_all = ["planned_nodes", "planned_data_size"]
     )]
-    partitions: Option<u32>,
+    pub partitions: Option<u32>,
 }
 
 impl Sizing {
     /// The number of partitions, and the explanation if it was chosen from a planned size.
-    fn resolve(self, initial_nodes: usize) -> (u32, Option<String>) {
+    pub fn resolve(self, initial_nodes: usize) -> (u32, Option<String>) {
         if self.planned_nodes.is_none() && self.planned_data_size.is_none() {
             return (self.partitions.unwrap_or(capacity::PARTITIONS_DEFAULT), None);
         }
@@ -192,7 +192,7 @@ async fn confirm_despite_seeds(globals: &Globals, is_confirmed: bool) -> Result<
 }
 
 /// Fails if the new cluster would accept an admin token that has been replaced.
-fn check_first_token(globals: &Globals) -> Result<(), Failure> {
+pub(super) fn check_first_token(globals: &Globals) -> Result<(), Failure> {
     let Some(directory) = &globals.credentials else { return Ok(()) };
     let nodes = Credentials::at(directory).nodes_with_another_token()?;
     if nodes.is_empty() {
@@ -280,12 +280,12 @@ fn capacity_note(partitions: u32, nodes: usize) -> String {
     }
 }
 
-fn parse_planned_nodes(text: &str) -> Result<u32, String> {
+pub(super) fn parse_planned_nodes(text: &str) -> Result<u32, String> {
     let (nodes_max, _) = capacity::limits(capacity::PARTITIONS_MAX);
     within(1, nodes_max)(text)
 }
 
-fn parse_planned_data_size(text: &str) -> Result<u64, String> {
+pub(super) fn parse_planned_data_size(text: &str) -> Result<u64, String> {
     let (_, bytes_max) = capacity::limits(capacity::PARTITIONS_MAX);
     match parse_amount(text)? {
         ..PLANNED_BYTES_MIN => Err("expected at least 1MiB: add a unit, as in 500GiB".to_owned()),

@@ -14,7 +14,7 @@ use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::Interrupts;
 
-pub use watch::follow;
+pub use watch::{follow, progress};
 
 /// The kind of a plan that no operator has started.
 pub const AUTOMATIC_REPAIR: &str = "automatic repair";

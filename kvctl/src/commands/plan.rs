@@ -16,7 +16,7 @@ use crate::interrupts::Interrupts;
 use crate::output::{self, Format, confirm_or_interrupt, note};
 
 pub use crate::output::bytes;
-pub use show::print;
+pub use show::{print, summary};
 
 /// The general consequence of applying a plan, for confirmation messages.
 pub const MOVES_DATA: &str = "Applying a plan moves data between nodes.";
@@ -60,7 +60,7 @@ enum Command {
 }
 
 /// Flags that override the rules for plans.
-#[derive(Clone, Copy, Debug, clap::Args)]
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub struct Overrides {
     /// Accept a plan that is estimated not to fit on a disk. Transfers still stop at the disk
     /// reserve.

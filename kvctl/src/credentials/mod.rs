@@ -41,12 +41,12 @@ const CLIENT_PORT: u16 = 7400;
 /// The last line of every PEM certificate.
 const PEM_END: &str = "-----END CERTIFICATE-----\n";
 
-const CA_CERTIFICATES: &str = "ca.crt";
-const CA_KEY: &str = "ca.key";
-const ADMIN_TOKEN: &str = "admin.token";
-const ADMIN_FINGERPRINT: &str = "admin.token.sha256";
-const KEY: &str = "node.key";
-const CERTIFICATE: &str = "node.crt";
+pub const CA_CERTIFICATES: &str = "ca.crt";
+pub const CA_KEY: &str = "ca.key";
+pub const ADMIN_TOKEN: &str = "admin.token";
+pub const ADMIN_FINGERPRINT: &str = "admin.token.sha256";
+pub const KEY: &str = "node.key";
+pub const CERTIFICATE: &str = "node.crt";
 const NODES: &str = "nodes";
 /// The names that every node's certificate has, one per line.
 const SHARED_HOSTS: &str = "shared.hosts";
@@ -114,7 +114,12 @@ fn bracketed(host: &str) -> String {
 
 impl NodeSpec {
     pub fn new(name: NodeName, host: &str, port: u16) -> Self {
-        Self { name, hosts: vec![host.to_owned()], port }
+        Self::with_hosts(name, vec![host.to_owned()], port)
+    }
+
+    /// Like [`NodeSpec::new`], with further names after the node's own host.
+    pub fn with_hosts(name: NodeName, hosts: Vec<String>, port: u16) -> Self {
+        Self { name, hosts, port }
     }
 
     fn endpoint(&self) -> Result<Endpoint, Failure> {

@@ -93,7 +93,10 @@ pub async fn change(
 /// or lose the command in an election. After an unknown outcome, this polls until the change is
 /// visible. It sends the change again only while all settings are as they were before the first
 /// attempt, because a retry could otherwise undo another operator's concurrent change.
-async fn set(globals: &Globals, change: &SettingsRequest) -> Result<ClusterSettings, ClientError> {
+pub async fn set(
+    globals: &Globals,
+    change: &SettingsRequest,
+) -> Result<ClusterSettings, ClientError> {
     const POLL: Duration = Duration::from_millis(200);
     let client = globals.client();
     let deadline = Instant::now() + globals.timeout;

@@ -196,7 +196,7 @@ fn steps_done(step: Option<MoveStage>) -> u64 {
 
 /// Formats a plan's progress as one line. The most important parts come first, because a terminal
 /// may truncate it.
-fn progress(plan: &PlanRecord) -> String {
+pub fn progress(plan: &PlanRecord) -> String {
     let paused = if plan.paused { " (paused)" } else { "" };
     let mut parts = Vec::new();
     let blocked = plan.moves.iter().find(|mv| mv.stage == MoveStage::Blocked);

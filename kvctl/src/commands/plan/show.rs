@@ -51,7 +51,7 @@ fn describe(globals: &Globals, preview: &PlanPreview) -> String {
 }
 
 /// Formats what the plan moves, how long that takes, and the balance and redundancy it achieves.
-fn summary(preview: &PlanPreview) -> String {
+pub fn summary(preview: &PlanPreview) -> String {
     let PlanPreview { before, after, .. } = preview;
     let base = format!("ring epoch {}, plan digest {}", preview.base_epoch, preview.digest);
     let transfers = format!(

@@ -1,0 +1,50 @@
+use super::*;
+
+const NODE: &str = "[[nodes]]\nname = \"n1\"\nzone = \"a\"\n";
+
+fn error_of(text: &str) -> String {
+    ClusterFile::parse(text).expect_err(text).reason
+}
+
+#[test]
+fn a_printed_file_reads_back_the_same() {
+    let text = format!(
+        "cluster_id = \"00AB\"\nreplication_factor = 5\nplanned_data_size = \"2 TiB\"\n\
+         [settings]\nrepair_after = 0\ngrace = \"90s\"\nelection_timeout = \"850ms\"\n\
+         bytes_per_second = 1500\nmoves_per_node = 2\n{NODE}weight = 2\n"
+    );
+    let file = ClusterFile::parse(&text).unwrap();
+
+    assert_eq!(file.cluster_id.as_deref(), Some("00ab"));
+    assert_eq!(file.settings[&Setting::Grace], 90_000);
+    assert_eq!(ClusterFile::parse(&file.to_toml()).unwrap(), file);
+}
+
+#[test]
+fn numbers_may_be_quoted_and_names_unquoted() {
+    let typed = "replication_factor = \" 3 \"\n[[node]]\nname = 7\nzone = 1\nweight = 2.0\n";
+    let plain = "replication_factor = 3\n[[nodes]]\nname = \"7\"\nzone = \"1\"\nweight = 2\n";
+
+    assert_eq!(ClusterFile::parse(typed).unwrap(), ClusterFile::parse(plain).unwrap());
+}
+
+#[test]
+fn mistakes_are_rejected_with_their_cause() {
+    for (text, expected) in [
+        (String::new(), "no node is declared"),
+        ("replication_factor = 3".to_owned(), "no node is declared"),
+        (NODE.replace("nodes", "ndoes"), "unknown field `ndoes`"),
+        (format!("{NODE}wieght = 2"), "unknown field `wieght`"),
+        (format!("{NODE}[[nodes]]\nname = \"n2\""), "missing field `zone`"),
+        (format!("{NODE}{NODE}"), "n1 is declared twice"),
+        (format!("{NODE}weight = 0"), "invalid weight 0"),
+        (format!("cluster_id = \"\"\n{NODE}"), "invalid cluster_id"),
+        (format!("replication_factor = 8\n{NODE}"), "invalid replication_factor 8"),
+        (format!("partitions = 16\nplanned_nodes = 9\n{NODE}"), "not both"),
+        (format!("[settings]\nrepair = \"1m\"\n{NODE}"), "repair_after"),
+        (format!("[settings]\nbytes_per_second = 32\n{NODE}"), "add a unit"),
+    ] {
+        let error = error_of(&text);
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+}

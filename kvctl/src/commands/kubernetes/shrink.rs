@@ -1,0 +1,107 @@
+//! Drains the nodes whose pods a release is about to stop. Helm changes nothing unless this succeeds.
+
+use std::time::Duration;
+
+use placement::{NodeName, NodeState};
+
+use super::{POD_TIMEOUT, Release};
+use crate::commands::apply::{
+    ClusterFile, Convergence, DeclaredNode, Drains, Observation, Options, Waiting, find_or_create,
+};
+use crate::commands::plan::Overrides;
+use crate::exit::{Exit, Failure};
+use crate::globals::Globals;
+use crate::output::note;
+
+/// How long to look for a cluster that may be down.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Returns once no node outside the release's file holds replicas.
+pub async fn drain_undeclared(
+    globals: &Globals,
+    release: &Release,
+    drains: Drains,
+) -> Result<(), Failure> {
+    let pods = release.api.pods(&release.name).await?;
+    if pods.is_empty() {
+        return Ok(());
+    }
+
+    let is_declared = |name: &str| release.file.nodes.iter().any(|node| node.name.as_str() == name);
+    let stops_pods = pods.iter().any(|pod| !is_declared(&pod.name));
+    let (globals, cluster) = match observe(globals, release).await {
+        Ok(observed) => observed,
+        // An upgrade must be able to repair a cluster that is down, or that was never created.
+        Err(failure) if !stops_pods || is_never_created(release, &failure) => {
+            note(&format!("warning: cannot check the cluster: {}", failure.message));
+            return Ok(());
+        }
+        Err(failure) => return Err(failure),
+    };
+
+    let nodes = cluster.status.nodes.iter().filter(|node| !release.file.declares(&node.name));
+    let leaving = nodes.filter(|node| !matches!(node.state, NodeState::Spare | NodeState::Removed));
+    let leaving: Vec<&NodeName> = leaving.map(|node| &node.name).collect();
+    if leaving.is_empty() {
+        return Ok(());
+    }
+    check_permitted(&leaving, &drains)?;
+
+    let file = remaining_nodes(release, &cluster);
+    let options = Options { drains, ends_grace: true, overrides: Overrides::default() };
+    Convergence::new(globals, &file, options, Waiting::new(POD_TIMEOUT)).run().await?;
+    note("The drained nodes hold no replicas.");
+    Ok(())
+}
+
+async fn observe(globals: &Globals, release: &Release) -> Result<(Globals, Observation), Failure> {
+    let mut waiting = Waiting::new(DISCOVERY_TIMEOUT);
+    let globals = release.connect(globals, &mut waiting).await?;
+    let globals = find_or_create(&globals, &release.file, false, &mut waiting).await?;
+
+    let cluster = waiting.retry(async || {
+        let cluster = Observation::fetch(&globals.client()).await?;
+        // Without the membership service, the node that responds may know an old ring.
+        match cluster.status.availability.can_change_membership {
+            true => Ok(cluster),
+            false => Err(Failure::new(Exit::Unreachable, cluster.status.availability.now)),
+        }
+    });
+    let cluster = cluster.await?;
+    Ok((globals, cluster))
+}
+
+/// Returns whether the nodes are empty, and no cluster is on record.
+fn is_never_created(release: &Release, failure: &Failure) -> bool {
+    release.file.cluster_id.is_none() && failure.exit == Exit::Conflict
+}
+
+fn check_permitted(leaving: &[&NodeName], drains: &Drains) -> Result<(), Failure> {
+    let Drains::Only(permitted) = drains else { return Ok(()) };
+    if leaving.iter().all(|node| permitted.contains(*node)) {
+        return Ok(());
+    }
+
+    let names: Vec<&str> = leaving.iter().map(|node| node.as_str()).collect();
+    let message = format!("these values would stop pods that hold replicas: {}", names.join(", "));
+    let hint = format!("to shrink the cluster, add --set 'drain={{{}}}'", names.join(","));
+    Err(Failure::new(Exit::Conflict, message).with_hint(hint))
+}
+
+/// Returns a file with the declared nodes that are members or are joining. Other pods may not exist yet.
+fn remaining_nodes(release: &Release, cluster: &Observation) -> ClusterFile {
+    let is_in_use = |declared: &&DeclaredNode| {
+        let mut named = cluster.status.nodes.iter().filter(|node| node.name == declared.name);
+        cluster.member(&declared.name).is_some()
+            || named.any(|node| {
+                matches!(
+                    node.state,
+                    NodeState::Joining | NodeState::Copying | NodeState::CatchingUp
+                )
+            })
+    };
+    let nodes = release.file.nodes.iter().filter(is_in_use);
+    let nodes = nodes.map(|node| DeclaredNode { weight: None, ..node.clone() });
+
+    ClusterFile::of_nodes(cluster.status.cluster_id.clone(), nodes.collect())
+}
