@@ -17,8 +17,8 @@ TEST_PROGRAMS := --bin kvnode --bin kvnode-faults --bin kvctl --example fake_nod
 LINTS := fmt-check mutants-check shellcheck deny alerts
 DIR ?= ringkv-dev
 MINUTES ?= 30
-# The parts of `make nightly`. The matrix in .github/workflows/ci.yml repeats them.
-PARTS := simulate scenarios fuzz sanitizers chaos
+# The parts of `make nightly`. The jobs in .github/workflows/ci.yml repeat them.
+PARTS := simulate scenarios fuzz sanitizers chaos kubernetes dist image
 
 # These targets run in one snapshot of the checkout, so that they test the code that they have built.
 IN_SNAPSHOT := test test-full check unit one-unit processes one-process clients scenarios redis-libraries
@@ -27,7 +27,7 @@ IN_SNAPSHOT += optimized-clients optimized-redis-libraries released-client fuzz-
 IN_SNAPSHOT += simulate fuzz http-programs quick-http-programs optimized-http-programs
 
 .PHONY: all help run setup packages programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
-.PHONY: generated-clients kubernetes schemathesis docs dist notices dist-programs audit
+.PHONY: generated-clients kubernetes schemathesis docs dist image notices dist-programs audit
 .PHONY: long-runs cuts soak model mutants sanitizers chaos nightly bench capacity fleet clean
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
@@ -175,9 +175,10 @@ doc-tests: packages
 generated-clients: setup programs
 	@scripts/generated-clients "$(CARGO_TARGET_DIR)/release"
 
-## make kubernetes: test the manifests on a real one-machine Kubernetes cluster; needs root and micromamba.
+## make kubernetes: test the manifests and the Helm chart on a real one-machine Kubernetes cluster; needs root and
+## micromamba. ONLY=manifests or ONLY=chart selects one.
 kubernetes: setup programs
-	@scripts/kubernetes "$(CARGO_TARGET_DIR)/release"
+	@scripts/kubernetes "$(CARGO_TARGET_DIR)/release" $(ONLY)
 
 ## make alerts: check the Prometheus alerts and run their unit tests.
 alerts:
@@ -197,6 +198,12 @@ dist-programs: setup programs
 ifneq ($(PGO),0)
 	scripts/pgo "$(CARGO_TARGET_DIR)/dist/kvctl" "$(CARGO_TARGET_DIR)/dist/kvnode"
 endif
+
+## make image: build the container image `ringkv`, and run both of its binaries. BUILD_IMAGE names another Rust image.
+image:
+	docker build --tag ringkv $(if $(PGO),--build-arg PGO=$(PGO)) $(if $(BUILD_IMAGE),--build-arg BUILD_IMAGE=$(BUILD_IMAGE)) .
+	docker run --rm --network none ringkv --version
+	docker run --rm --network none --entrypoint kvctl ringkv --version
 
 ## make audit: check the dependencies for known vulnerabilities; needs the advisory database.
 audit: packages
@@ -241,8 +248,8 @@ chaos: long-runs cuts
 	"$(CARGO_TARGET_DIR)/release/counter"
 	"$(CARGO_TARGET_DIR)/release/matrix"
 
-## make nightly: run simulate, scenarios, fuzz, sanitizers and chaos, even if one fails, and print a summary. It takes
-## hours; MINUTES applies to simulate and to fuzz, and PARTS selects parts by name.
+## make nightly: run simulate, scenarios, fuzz, sanitizers, chaos, kubernetes, dist and image, even if one fails, and print a
+## summary. It takes hours; MINUTES applies to simulate and to fuzz, and PARTS selects parts by name.
 nightly:
 	@scripts/steps --keep-going $(PARTS)
 

@@ -66,16 +66,16 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [simulate, scenarios, fuzz, sanitizers, chaos]
-    # Fuzzing and chaos create network namespaces.
+        part: [simulate, scenarios, fuzz, sanitizers, chaos, kubernetes, dist]
+    # Fuzzing and chaos create network namespaces. Kubernetes keeps its images in /var/tmp, which must not be an overlay.
     container:
       image: rust:1.95-bookworm
-      options: --privileged --init --shm-size 1g
+      options: --privileged --init --shm-size 1g --volume /var/tmp
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      # Only restored: saving five more builds would evict the cache of the test job.
+      # Only restored: saving a build for each part would evict the cache of the test job.
       - uses: actions/cache/restore@v4
         with:
           path: |
@@ -84,6 +84,8 @@ jobs:
           key: test-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.config/last-release') }}
           restore-keys: test-
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - if: matrix.part == 'kubernetes'
+        uses: mamba-org/setup-micromamba@v2
       - run: make nightly PARTS=${{ matrix.part }} MINUTES=120
         # Leaves time for the upload.
         timeout-minutes: 300
@@ -93,3 +95,14 @@ jobs:
           name: fuzz-artifacts
           path: crates/fuzz/artifacts
           if-no-files-found: ignore
+
+  # Outside a container, because it needs Docker.
+  image:
+    if: github.event.schedule == '43 1 * * *' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: make image

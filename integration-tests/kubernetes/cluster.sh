@@ -85,6 +85,7 @@ failSwapOn: false
 clusterDNS: [$machine]
 clusterDomain: cluster.local
 evictionHard: { nodefs.available: 1% }
+syncFrequency: 5s
 imageGCHighThresholdPercent: 100
 EOF
   containerd --config containerd.toml >containerd.log 2>&1 &
@@ -127,4 +128,32 @@ serve_names() {
     mv /run/next /run/names
     kill -HUP "$server"
   done
+}
+
+# Offers empty local volumes, as a storage class would. usage: add_volumes COUNT
+add_volumes() {
+  local number
+  kubectl create --filename - >/dev/null <<EOF
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: { name: local, annotations: { storageclass.kubernetes.io/is-default-class: "true" } }
+provisioner: kubernetes.io/no-provisioner
+allowVolumeExpansion: true
+EOF
+  for ((number = 0; number < $1; number++)); do
+    mkdir "volume-$number"
+    cat <<EOF
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata: { name: volume-$number }
+spec:
+  storageClassName: local
+  capacity: { storage: 1Ti }
+  accessModes: [ReadWriteOnce]
+  local: { path: $PWD/volume-$number }
+  nodeAffinity:
+    required: { nodeSelectorTerms: [{ matchExpressions: [{ key: kubernetes.io/hostname, operator: Exists }] }] }
+EOF
+  done | kubectl create --filename - >/dev/null
 }

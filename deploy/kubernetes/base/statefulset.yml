@@ -38,8 +38,8 @@ spec:
             - --zone=$(ZONE)
             - --data-dir=/data
             - --credentials=/credentials/$(POD)
-            - --client-addr=0.0.0.0:7400
-            - --peer-addr=0.0.0.0:7401
+            - --client-addr=[::]:7400
+            - --peer-addr=[::]:7401
             - --advertise-client-addr=$(POD).ringkv-$(ZONE).$(NAMESPACE).svc:7400
             - --advertise-peer-addr=$(POD).ringkv-$(ZONE):7401
             - --seeds=ringkv-a-0.ringkv-a:7401,ringkv-b-0.ringkv-b:7401,ringkv-c-0.ringkv-c:7401
@@ -49,6 +49,8 @@ spec:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
             - { name: ZONE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['ringkv.example/zone']" } } }
+            # A variable, because a release before 0.6.0 would reject the flag.
+            - { name: KVNODE_REJOIN, value: "true" }
             # The pod has no CPU limit, so the node would size itself for all CPUs of the host. Rounded up.
             - { name: KVNODE_CPUS, valueFrom: { resourceFieldRef: { resource: requests.cpu, divisor: "1" } } }
           ports:

@@ -22,6 +22,7 @@ patches:
               sources:
                 - secret:
                     name: ringkv-c-0
+                    optional: true  # a missing Secret must stop only its own node
                     items:
                       - { key: ca.crt, path: ringkv-c-0/ca.crt }
                       - { key: node.crt, path: ringkv-c-0/node.crt }

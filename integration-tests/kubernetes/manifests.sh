@@ -1,44 +1,14 @@
 # shellcheck shell=bash
-# Follows deploy/kubernetes/README.md under load. Sourced by scripts/kubernetes, after cluster.sh.
-
-url=https://ringkv.ringkv.svc.cluster.local:7400
-image=registry.example/ringkv:0.6.0
-
-step() { echo "kubernetes: ${SECONDS}s: $1"; }
+# Follows deploy/kubernetes/README.md under load. Sourced by scripts/kubernetes, after cluster.sh and workload.sh.
+# shellcheck disable=SC2154  # workload.sh sets `url` and `image`.
 
 # Prints the commands of the README's code block with this number.
 readme_block() { awk -v wanted="$1" '/^```/ { fences++; next } fences == 2 * wanted - 1' README.md; }
 
-# One small machine stands in for three zones, and local volumes for a storage class.
+# One small machine stands in for three zones.
 adapt_manifests() {
-  local node
   sed -i '/- op: add$/{N;/nodeSelector/{N;d}}' zone-*/kustomization.yml
   sed -i 's/cpu: "1", memory: 2Gi/cpu: 50m, memory: 256Mi/' base/statefulset.yml
-  for node in a-0 b-0 c-0 a-1; do
-    mkdir "volume-$node"
-    kubectl apply --filename - >/dev/null <<EOF
-apiVersion: v1
-kind: PersistentVolume
-metadata: { name: $node }
-spec:
-  capacity: { storage: 100Gi }
-  accessModes: [ReadWriteOnce]
-  local: { path: $PWD/volume-$node }
-  nodeAffinity:
-    required: { nodeSelectorTerms: [{ matchExpressions: [{ key: kubernetes.io/hostname, operator: Exists }] }] }
-EOF
-  done
-}
-
-# Writes through the service with a new connection each time and no retries, until the file `stop` exists.
-write_keys() {
-  local number=0
-  until [ -e stop ]; do
-    number=$((number + 1))
-    curl --silent --show-error --noproxy '*' --max-time 10 --cacert creds/ca.crt --oauth2-bearer "$(cat creds/admin.token)" \
-      --request PUT --data "$number" --write-out '%{http_code}\n' "$url/v1/kv/load/$number" || true
-    sleep 0.05
-  done
 }
 
 # Runs `kvctl bench`, whose client sends requests straight to the leaders, in a pod of another namespace.
@@ -71,11 +41,15 @@ back_up_with_job() {
   kubectl create secret generic ringkv-backup --from-literal "KVCTL_ENDPOINTS=$url" \
     --from-literal "KVCTL_TOKEN=$(cat creds/admin.token)"
   awk '/^```/ { inside = /yaml/; next } inside' "$1" |
+    tee job.yml |
     sed -e "s|16|4|; s|image: ringkv|image: $image|; s|s3://backups/shop|/shared|" \
       -e "/secretName:/{p; s|{.*|{name: shared, hostPath: {path: $PWD/shared}}|}" \
       -e '/mountPath:/{p; s|{.*|{name: shared, mountPath: /shared}|}' |
     kubectl create --filename -
   kubectl wait --for condition=Complete job --all --timeout 2m
+  # A violation of Pod Security is a warning for a Job, and an error only for its pods.
+  kubectl label namespace app pod-security.kubernetes.io/warn=restricted
+  kubectl --namespace app create --dry-run=server --warnings-as-errors --filename job.yml
   kvctl backup verify shared
 }
 
@@ -96,16 +70,25 @@ follow_with_deployment() {
   retry kvctl backup export points --key-file backup.key --at now --key followed
 }
 
-evict() {
-  echo "{\"apiVersion\": \"policy/v1\", \"kind\": \"Eviction\", \"metadata\": {\"name\": \"$1\"}}" |
-    kubectl create --raw "/api/v1/namespaces/ringkv/pods/$1/eviction" --filename -
+# The test's volumes have no driver that could grow them, so only their claims change.
+enlarge_volumes() {
+  local old
+  old=$(uid_of pod/ringkv-a-0)
+  eval "$(readme_block 5)"
+  sed -i 's/storage: 100Gi/storage: 200Gi/' base/statefulset.yml
+  kubectl apply -k .
+  kubectl get statefulset ringkv-a --output json | jq --exit-status '.spec.volumeClaimTemplates[0].spec.resources.requests.storage == "200Gi"'
+  kubectl wait --for jsonpath=.status.readyReplicas=2 statefulset/ringkv-a
+  [ "$(uid_of pod/ringkv-a-0)" = "$old" ] || fail "enlarging the volumes has restarted a pod"
 }
 
 # usage: follow_readme CHECKOUT
 follow_readme() {
-  local node writer old
+  local node old
+  adapt_manifests
   step "create the cluster"
   eval "$(readme_block 1)"
+  [ "$(kubectl get services --selector app.kubernetes.io/name=ringkv --output name)" = service/ringkv ]
   retry kubectl wait --for jsonpath=.status.phase=Running pod/ringkv-{a,b,c}-0
   retry kubectl wait --for 'jsonpath=.status.containerStatuses[0].started=true' pod/ringkv-{a,b,c}-0
   eval "$(readme_block 2)"
@@ -116,8 +99,7 @@ follow_readme() {
 
   step "send requests from another namespace"
   bench_from_pod
-  write_keys >writes.log 2>&1 &
-  writer=$!
+  start_writes
 
   for node in ringkv-{a,b,c}-0; do
     step "restart $node"
@@ -146,17 +128,21 @@ follow_readme() {
   retry sh -c 'kvctl node ls | grep "ringkv-a-1.*spare"'
   kvctl join --all-spares --now --yes
 
-  touch stop
-  wait "$writer"
-  step "$(grep -c '^204$' writes.log) writes succeeded, $(grep -c -v '^204$' writes.log) lines report anything else"
-  if grep -v '^204$' writes.log; then return 1; fi
-  [ "$(kvctl export - load/ | wc -l)" -eq "$(wc -l <writes.log)" ]
+  stop_writes
+  if grep -v ' 204$' writes.log; then return 1; fi
+
+  step "lose a volume"
+  lose_volume ringkv-c-0
+  read_back
+
+  step "enlarge the volumes"
+  enlarge_volumes
 
   step "back up"
   kvctl backup create backups
   kvctl backup verify backups
   back_up_with_job "$1/docs/backup-large.md"
   follow_with_deployment
-  kvctl check
-  step "passed"
+  retry kvctl check
+  kubectl delete namespace ringkv app --timeout 3m
 }

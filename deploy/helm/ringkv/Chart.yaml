@@ -1,0 +1,7 @@
+apiVersion: v2
+name: ringkv
+description: A distributed, strongly consistent key-value store
+type: application
+version: 0.6.0
+appVersion: "0.6.0"
+kubeVersion: ">=1.30.0-0"
