@@ -120,7 +120,8 @@ impl PlanPreview {
         let cancelled = self.cancels.map(|plan| {
             format!(
                 "Plan {plan} is running and will be cancelled. Its changes to dead nodes are \
-                 superseded. Any other changes will be staged again. A rebalance or rollback is dropped."
+                 superseded. Any other changes will be staged again. A rebalance, a rollback or a \
+                 plan of `kvctl apply` is dropped."
             )
         });
         let ended = self.ends_rollback_of.map(|plan| {

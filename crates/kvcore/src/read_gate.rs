@@ -35,6 +35,7 @@ pub struct ReadGate {
     is_clock_guessed: AtomicBool,
     renewal_requested: AtomicBool,
     is_learner: AtomicBool,
+    is_joint: AtomicBool,
     has_reader: AtomicBool,
     lease_unchecked: bool,
     locks: LockGate,
@@ -181,6 +182,16 @@ impl ReadGate {
     #[must_use]
     pub fn is_learner(&self) -> bool {
         self.is_learner.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the group is in a joint configuration, in which its former voters still count.
+    #[must_use]
+    pub fn is_joint(&self) -> bool {
+        self.is_joint.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn note_joint(&self, is_joint: bool) {
+        self.is_joint.store(is_joint, Ordering::Release);
     }
 
     pub(crate) fn note_learner(&self, is_learner: bool) {

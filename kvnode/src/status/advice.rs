@@ -10,7 +10,7 @@ use kvcore::decisions::links::{Links, witness};
 use kvcore::health::Sickness;
 use kvcore::report::Reports;
 use migration::{AbortReason, Move, Obstacle, Phase, Plan, PlanKind, Stage};
-use placement::{Change, NodeId, NodeState, Redundancy};
+use placement::{Change, NodeId, NodeName, NodeState, Redundancy};
 
 use super::health_summary::{has_full_disk, is_displaced, is_down};
 use super::plans::{grace_ends_at, name_of, unfinished, with_names};
@@ -177,9 +177,11 @@ fn fix_clock(alarms: &[ActiveAlarm]) -> Option<String> {
 }
 
 /// Says what a replacement does to the unpublished plan.
-fn cancellation(plan: &migration::Plan) -> String {
+fn cancellation(view: &View, plan: &migration::Plan) -> String {
     if plan.lost().next().is_some() {
         format!(", which supersedes plan {} and evicts its dead nodes too", plan.id)
+    } else if view.state.direct_plan == Some(plan.id) {
+        format!(", which cancels plan {}", plan.id)
     } else {
         format!(", which cancels plan {} and stages its changes again", plan.id)
     }
@@ -214,7 +216,7 @@ fn restart(
 
     let clear = if view.state.draft.is_empty() { "" } else { "`kvctl plan clear` and " };
     let moving = view.state.plans.iter().find(|plan| plan.is_moving());
-    let cancels = moving.map(cancellation).unwrap_or_default();
+    let cancels = moving.map(|plan| cancellation(view, plan)).unwrap_or_default();
     let replace = |name| format!("{clear}`kvctl replace {name} --now`{cancels}");
     // A replacement would cancel the drain and keep a node that the operator wants to remove.
     let is_draining =
@@ -272,6 +274,11 @@ fn restart(
         NodeStage::Member if is_draining(first.id) => {
             format!("{start}, so that its drain can finish; if its disk is lost, {}", remove(name))
         }
+        NodeStage::Member if is_displaced && has_evicted_namesake(view, name) => format!(
+            "the node at {name}'s address has another data directory: if it is new, run `kvctl \
+             replace {name} --now`{cancels}; if it is that of an evicted {name}, restart the node \
+             with the right directory or an empty one"
+        ),
         NodeStage::Member if is_displaced => {
             format!(
                 "the node at {name}'s address has a new data directory: if it is {name}'s replacement, run `kvctl replace {name} --now`{cancels}"
@@ -290,6 +297,10 @@ fn restart(
         _ if can_remove(view, first.id) => format!("{start}, or remove it: `kvctl remove {name}`"),
         _ => start,
     })
+}
+
+fn has_evicted_namesake(view: &View, name: &NodeName) -> bool {
+    view.state.departed.values().any(|departure| departure.is_evicted && departure.name == *name)
 }
 
 /// Advice for a spare that is down, as after the cluster has been shrunk.

@@ -146,6 +146,7 @@ pub fn bootstrap_state(bootstrap: &BootstrapSpec) -> Result<ClusterState, Bootst
         last_point_ms: None,
         restrictions: placement::Restrictions::default(),
         vacancies: BTreeMap::new(),
+        direct_plan: None,
         weighting: placement::Weighting::default(),
     })
 }

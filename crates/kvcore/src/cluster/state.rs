@@ -142,6 +142,9 @@ pub struct ClusterState {
     /// The members that were evicted without a replacement, until a node of the same name joins.
     #[serde(with = "Since::<18>")]
     pub vacancies: BTreeMap<NodeName, Vacancy>,
+    /// The newest plan that bypassed the draft. If it is superseded, its changes are not staged.
+    #[serde(with = "Since::<18>")]
+    pub direct_plan: Option<PlanId>,
 }
 
 /// The place that an evicted member had in the ring.

@@ -27,6 +27,8 @@ pub enum LocalGroup {
     CatchingUp,
     /// The replica does not vote.
     Learner { has_leader: bool },
+    /// The replica has a known leader, and the group is swapping voters.
+    Joint,
     /// Any other replica with a known leader.
     Led,
 }
@@ -40,6 +42,7 @@ impl LocalGroup {
             _ if gate.is_learner() => Self::Learner { has_leader },
             false => Self::Leaderless,
             true if !was_ready && gate.is_catching_up() => Self::CatchingUp,
+            true if gate.is_joint() => Self::Joint,
             true => Self::Led,
         }
     }
@@ -99,7 +102,7 @@ pub fn check(
             Some(format!("{} has no known leader", group.describe()))
         }
         LocalGroup::CatchingUp => Some(format!("{} is catching up", group.describe())),
-        LocalGroup::Learner { has_leader: true } | LocalGroup::Led => None,
+        LocalGroup::Learner { has_leader: true } | LocalGroup::Joint | LocalGroup::Led => None,
     });
 
     let mut reasons: Vec<String> = missing.by_ref().take(REASONS_MAX).collect();
@@ -109,7 +112,7 @@ pub fn check(
     if reasons.is_empty() { Ok(()) } else { Err(reasons) }
 }
 
-/// Returns whether a node takes a member's place, and does not yet vote wherever that member did.
+/// Returns whether a node takes a member's place, and a group still counts on that member's vote.
 fn is_replacing(
     state: &ClusterState,
     this_node: NodeId,
@@ -117,21 +120,27 @@ fn is_replacing(
 ) -> bool {
     let lacks_vote = |group: GroupId| {
         let is_member = state.members(group).iter().any(|member| member.node == this_node);
-        is_member && matches!(local(group), LocalGroup::Missing | LocalGroup::Learner { .. })
+        is_member
+            && matches!(
+                local(group),
+                LocalGroup::Missing | LocalGroup::Learner { .. } | LocalGroup::Joint
+            )
     };
-    let is_unfinished = |plan: &Plan| match plan.phase {
+    let is_unfinished = |plan: &Plan, old: NodeId| match plan.phase {
         Phase::Moving => true,
+        // The old member's vote in group 0 may go to another node.
         Phase::Published { .. } => {
-            let partitions = plan.moves.iter().map(|mv| GroupId::of_partition(mv.partition));
-            partitions.chain([GroupId::CLUSTER]).any(lacks_vote)
+            state.group0_former.iter().any(|member| member.node == old)
+                || plan.moves.iter().map(|mv| GroupId::of_partition(mv.partition)).any(lacks_vote)
         }
         Phase::Finished { .. } | Phase::Aborted { .. } => false,
     };
-    let is_replacement_in =
-        |plan: &&Plan| plan.leaving().any(|old| replacement_in(plan, old) == Some(this_node));
+    let replaces_in = |plan: &Plan| {
+        let old = plan.leaving().find(|old| replacement_in(plan, *old) == Some(this_node));
+        old.is_some_and(|old| is_unfinished(plan, old))
+    };
 
-    state.predecessor(this_node).is_some()
-        || state.plans.iter().filter(is_replacement_in).any(is_unfinished)
+    state.predecessor(this_node).is_some() || state.plans.iter().any(replaces_in)
 }
 
 fn has_majority(state: &ClusterState, group: GroupId, counts: impl Fn(NodeId) -> bool) -> bool {

@@ -36,6 +36,10 @@ pub(super) fn supersede_moving(
     let moving = state.plans.iter().filter(|plan| plan.is_moving()).map(|plan| plan.id);
     for id in moving.collect::<Vec<_>>() {
         abort(state, id, &AbortReason::Superseded(by), proposal.at_ms);
+        if state.direct_plan == Some(id) {
+            continue;
+        }
+
         let unaffected = |change: &&Change| outlives(change, &proposal.changes);
         let plan = state.plan(id).expect("it was found above");
         restaged.extend(plan.changes.iter().filter(unaffected).cloned());

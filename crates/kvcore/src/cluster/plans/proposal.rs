@@ -145,6 +145,9 @@ fn create_plan(state: &mut ClusterState, proposal: PlanProposal) -> Applied {
         false if proposal.is_direct => restage_for_direct(state, restaged, &changes),
         false => state.draft = restaged,
     }
+    if proposal.is_direct {
+        state.direct_plan = Some(id);
+    }
     state.plans.push(plan);
     deregister_unused_replacements(state, &changes);
     prune_old_plans(state);

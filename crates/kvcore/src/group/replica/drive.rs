@@ -240,6 +240,8 @@ impl<R> Replica<R> {
         let has_new_events = log.progress.state.events.are_kept()
             && self.raft.gate.applied() != log.progress.applied.index;
         self.raft.gate.note_applied(log.progress.applied.index, log.record.generation);
+        // This comes first, so that a new voter never appears to be outside the joint configuration.
+        self.raft.gate.note_joint(log.record.configuration.is_joint());
         self.raft.gate.note_learner(log.record.configuration.learners.contains(&self.raft.id));
         self.raft.gate.note_applied_clock(&log.progress.state);
         // This follows the generation, so that no reader applies a snapshot's mask to older data.

@@ -35,6 +35,18 @@ fn a_direct_plan_is_rejected_if_another_change_of_its_node_is_staged() {
 }
 
 #[test]
+fn a_superseded_direct_plan_leaves_nothing_in_the_draft() {
+    let mut log = Log::new(6);
+    log.apply_direct(&[Change::Drain(id(5))]);
+    log.set_health(1, Health::Down);
+
+    let outcome = log.apply_direct(&[Change::Remove(id(1))]);
+
+    assert!(matches!(outcome, ClusterOutcome::Planned(_)), "{outcome:?}");
+    assert_eq!(log.state.draft, []);
+}
+
+#[test]
 fn only_an_idle_spare_that_is_down_is_forgotten_and_it_may_return() {
     let mut log = Log::new(6);
     log.stage(&[Change::Join(log.spec(12))]);

@@ -105,7 +105,11 @@ fn a_replacement_is_ready_only_once_it_votes() {
     log.verify(plan);
     log.publish(plan);
 
+    assert!(!is_ready(&log, 21, LocalGroup::Led), "the old member still votes in group 0");
+    log.submit(ClusterCommand::RetireGroup0 { epoch: log.state.epoch() });
+
     assert!(!is_ready(&log, 21, learner));
+    assert!(!is_ready(&log, 21, LocalGroup::Joint));
     assert!(is_ready(&log, 21, LocalGroup::Led));
     assert!(!is_ready(&log, 1, LocalGroup::Led), "the evicted node");
 }
