@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::commands::{CommandError, newest_view, submit, wait_until_visible};
 use crate::control::survey;
 use crate::service::AdminService;
-use crate::status::plans::name_of;
+use crate::status::plans::{name_of, plain_name};
 use crate::view::View;
 
 /// Pause before a recovery is retried, while failure detection catches up.
@@ -66,6 +66,18 @@ pub async fn find(
     }
 }
 
+/// Returns the names by which an operator confirms the lost nodes. An evicted node whose name has passed
+/// to another node is left out.
+pub fn lost_names(view: &View, found: &Findings) -> BTreeSet<String> {
+    let name = |node: &NodeId| {
+        let Some(name) = plain_name(view, *node) else { return Some(node.to_string()) };
+        let holder = view.state.node_named(name).map(|record| record.registration.id);
+        let has_passed = view.state.is_evicted(*node) && holder.is_some_and(|it| it != *node);
+        (!has_passed).then(|| name.to_string())
+    };
+    found.lost_nodes.iter().filter_map(name).collect()
+}
+
 /// Recovers every group without a majority from its surviving replicas, provided that exactly
 /// `lost_nodes` are missing. Of the partitions with no surviving replica, those in `restart_empty`
 /// restart without keys.
@@ -80,7 +92,7 @@ pub async fn recover(
 ) -> Result<(Arc<View>, Findings), CommandError> {
     let (view, found) = find(service, deadline).await?;
 
-    let missing: BTreeSet<String> = found.lost_nodes.iter().map(|it| name_of(&view, *it)).collect();
+    let missing = lost_names(&view, &found);
     if missing != lost_nodes.iter().map(ToString::to_string).collect() {
         return Err(CommandError::LostNodesChanged { lost: missing.into_iter().collect() });
     }

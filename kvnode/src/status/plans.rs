@@ -19,7 +19,7 @@ use placement::NodeId;
 use super::preconditions::can_roll_back;
 use crate::view::View;
 
-pub use names::{change, group0_voter_names, name_of, with_names};
+pub use names::{change, group0_voter_names, name_of, plain_name, with_names};
 pub use why::{why_move, why_partition, why_plan};
 
 /// Describes a plan's changes, sorted so that changes of one kind are adjacent.

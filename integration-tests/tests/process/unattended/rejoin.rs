@@ -1,6 +1,7 @@
 //! Nodes that return with an empty volume, or after their eviction.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
@@ -9,6 +10,7 @@ use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{PLAN_DEADLINE, wait_check};
 use integration_tests::wait::wait_for;
 use kvapi::{NodeInfo, NodeStage, ReplicaRole};
+use tokio::time::{sleep, timeout};
 
 use crate::mistakes::operator::{eventually, expect, expect_no_warning, get_text};
 
@@ -85,8 +87,13 @@ async fn every_volume_is_lost_in_turn_as_soon_as_all_nodes_are_ready() -> anyhow
 
     for node in 0..3 {
         lose_volume(&cluster, node)?;
-        wait_until_voting(&cluster, node).await?;
-        cluster.wait_ready().await?;
+        // Unlike `wait_for`, this leaves the cluster no time to finish anything.
+        timeout(READY_DEADLINE, async {
+            while cluster.http_get(node, "/readyz").await.is_err() {
+                sleep(Duration::from_millis(5)).await;
+            }
+        })
+        .await?;
     }
 
     load.stop().await?;
@@ -104,7 +111,8 @@ async fn a_zone_that_returns_empty_is_repaired_and_replace_follows_that() -> any
         lose_volume(&cluster, node)?;
     }
 
-    expect(&cluster, "replace n1 --now --yes", 0, "is finished").await?;
+    wait_stage(&cluster, 0, NodeStage::Member).await?;
+    expect(&cluster, "replace n1 --now --yes", 0, "the automatic repair in plan").await?;
     for node in [0, 3] {
         wait_until_voting(&cluster, node).await?;
     }
@@ -180,5 +188,27 @@ async fn without_the_flag_check_names_a_node_that_keeps_returning() -> anyhow::R
     cluster.restart(3).await?;
     expect_no_warning(&cluster).await?;
     ensure!(cluster.info(3).await?.stage == NodeStage::Spare);
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovery_works_while_a_replaced_node_shares_its_name() -> anyhow::Result<()> {
+    let cluster = rejoining(3).await?;
+    expect(&cluster, "put key value", 0, "").await?;
+    lose_volume(&cluster, 0)?;
+
+    // The membership service still counts on the old n1 when the new ring is published.
+    timeout(READY_DEADLINE, async {
+        while !cluster.info(0).await.is_ok_and(|info| info.stage == NodeStage::Member) {
+            sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await?;
+    for node in [0, 1] {
+        lose_volume(&cluster, node)?;
+    }
+
+    eventually(&cluster, "recover --yes", 0, "").await?;
+    eventually(&cluster, "get key", 0, "value").await?;
     cluster.finish()
 }

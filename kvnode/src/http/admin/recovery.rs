@@ -53,7 +53,7 @@ pub async fn recover(
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let name = |node| name_of(&view, node);
     Ok(Json(RecoveryAnswer {
-        gone: sorted(done.lost_nodes.iter().map(|node| name(*node))),
+        gone: sorted(recovery::lost_names(&view, &done)),
         membership: done.group0.map(name),
         partitions: count(recovered),
         without_copy: count(done.partitions.len() - recovered),
@@ -73,7 +73,7 @@ fn describe(view: &View, findings: &Findings) -> RecoveryPreview {
         partitions: u32::try_from(it.survivors.len()).unwrap_or(u32::MAX),
     });
     RecoveryPreview {
-        gone: sorted(findings.lost_nodes.iter().map(|node| name(*node))),
+        gone: sorted(recovery::lost_names(view, findings)),
         membership: findings.group0.map(name),
         partitions: partitions.collect(),
         past: past.collect(),

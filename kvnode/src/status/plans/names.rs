@@ -22,7 +22,8 @@ pub fn name_of(view: &View, node: NodeId) -> String {
     }
 }
 
-fn plain_name(view: &View, node: NodeId) -> Option<&NodeName> {
+/// Returns the name of a node, even if it has left.
+pub fn plain_name(view: &View, node: NodeId) -> Option<&NodeName> {
     view.name_of(node).or_else(|| Some(&view.state.departed.get(&node)?.name))
 }
 
