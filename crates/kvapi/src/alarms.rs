@@ -210,6 +210,9 @@ table! {
         EvictedNodeReturns = "evicted-node-returns", Warning, Ongoing, "alarms",
             "An evicted node keeps restarting with its old data",
             "empty its data directory, or stop it", "runbooks.md#ringkvevictednodereturns";
+        CertificateExpired = "certificate-expired", Critical, Ongoing, "alarms",
+            "The certificate or its CA has expired",
+            "renew the certificate", "certificates.md#renew-certificates";
     }
 
     /// A likely mistake or an approaching deadline. These are not alarms, because `kvctl check` up to

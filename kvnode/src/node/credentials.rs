@@ -32,9 +32,13 @@ impl Node {
     /// not change.
     #[must_use]
     pub fn has_expired_certificate(&self) -> bool {
-        let now_s = i64::try_from(self.router.clock_ms() / 1000).unwrap_or(i64::MAX);
-        self.local.credentials().is_some_and(|credentials| credentials.expires_s() < now_s)
+        self.local.credentials().is_some_and(|credentials| has_expired(credentials, &self.router))
     }
+}
+
+fn has_expired(credentials: &Credentials, router: &Router) -> bool {
+    let now_s = i64::try_from(router.clock_ms() / 1000).unwrap_or(i64::MAX);
+    credentials.expires_s() < now_s
 }
 
 /// Reloads the credentials and sets up the admin token. Runs until the node stops.
@@ -44,11 +48,14 @@ pub(super) async fn maintain_credentials(
     view: ViewHandle,
     router: Arc<Router>,
 ) {
-    tokio::join!(reload(&credentials, &alarms), set_up_tokens(&credentials, &view, &router));
+    tokio::join!(
+        reload(&credentials, &alarms, &router),
+        set_up_tokens(&credentials, &view, &router)
+    );
 }
 
 /// Reloads the files periodically and on SIGHUP.
-async fn reload(credentials: &Credentials, alarms: &Alarms) {
+async fn reload(credentials: &Credentials, alarms: &Alarms, router: &Router) {
     if credentials.is_optional() {
         let reason = "this node accepts plaintext connections: once all nodes and clients have \
             credentials, restart it without --tls-optional";
@@ -85,6 +92,11 @@ async fn reload(credentials: &Credentials, alarms: &Alarms) {
             }
         }
         warn_of_expiry(credentials, alarms);
+
+        let reason =
+            "clients and peers reject this node, because its certificate or its CA has expired";
+        let reason = has_expired(credentials, router).then(|| reason.to_owned());
+        alarms.set_condition(AlarmKind::CertificateExpired, reason);
     }
 }
 
@@ -93,8 +105,8 @@ fn warn_of_expiry(credentials: &Credentials, alarms: &Alarms) {
         let verb = if credentials.expires_in().is_zero() { "expired" } else { "expires" };
         let time = utc(u64::try_from(credentials.expires_s()).unwrap_or(0).saturating_mul(1000));
         format!(
-            "this node's certificate {verb} at {time}: renew it with `kvctl credentials renew`, \
-             which also warns if the CA is the cause"
+            "this node's certificate {verb} at {time}: check its issuer, or renew it with `kvctl \
+             credentials renew`, which also warns if the CA is the cause"
         )
     });
     if alarms.set_condition(AlarmKind::CertificateExpiring, reason.clone())

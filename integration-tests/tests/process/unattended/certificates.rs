@@ -79,6 +79,8 @@ async fn a_node_with_an_expired_certificate_is_alive_but_not_ready() -> anyhow::
     })
     .await?;
     cluster.wait_status(0, "/livez", 200).await?;
+    cluster.node(0).signal(Signal::HUP)?;
+    eventually(&cluster, "check", 1, "certificate-expired").await?;
 
     expect(&cluster, "credentials renew", 0, "").await?;
     cluster.node(0).signal(Signal::HUP)?;
