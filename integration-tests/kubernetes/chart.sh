@@ -49,7 +49,8 @@ issue() {
 }
 
 serves_certificate_of_one_day() {
-  curl --silent --fail --noproxy '*' --cacert ca.crt --connect-to "::$1.${1%-*}.ringkv.svc.cluster.local:" "$url/metrics" |
+  curl --silent --fail --noproxy '*' --cacert ca.crt --oauth2-bearer "$(cat creds/admin.token)" \
+    --connect-to "::$1.${1%-*}.ringkv.svc.cluster.local:" "$url/metrics" |
     grep '^ringkv_certificate_lifetime_seconds 86400$'
 }
 
@@ -100,14 +101,30 @@ shrink() {
   if release upgrade 2>/dev/null; then fail "an omitted count has shrunk the cluster"; fi
   kubectl logs job/ringkv-hook | grep -F "drain=$second_nodes"
 
-  release upgrade --set nodesPerZone=2 --set settings.bytes_per_second=0
-  if release upgrade --set "drain=$second_nodes" --timeout 20s 2>/dev/null; then fail "a paused drain has finished"; fi
+  if release upgrade --set "drain=$second_nodes" --set settings.bytes_per_second=0 --timeout 20s 2>/dev/null; then
+    fail "a paused drain has finished"
+  fi
   [ "$(pod_uids)" = "$before" ] || fail "a failed upgrade has stopped pods"
 
-  release upgrade --set nodesPerZone=2 --no-hooks
-  kubectl delete job ringkv-hook --cascade=foreground
   release upgrade --set "drain=$second_nodes"
   retry has_pods 3
+}
+
+# Runs the README's commands for kvctl in a pod.
+check_status_command() {
+  eval "$(awk '/^```/ { fences++; next } fences == 5' "$chart/README.md")" >status.txt
+  grep -q ringkv-c-0 status.txt
+}
+
+# Checks that values which would lose redundancy or backups are rejected.
+check_rejected_values() {
+  local values
+  for values in zones.c=null zones.x.nodes=1 cluster.replication_factor=1 zones.a.topologyZone=one,zones.b.topologyZone=one \
+    backup.enabled=true,backup.claimName=backups,backup.target=/tmp/backups weights.ringkv-d-0=2 config.data_dir=/tmp; do
+    if helm template ringkv "$chart" --values values.yml --set "$values" >/dev/null 2>&1; then
+      fail "the chart accepts $values"
+    fi
+  done
 }
 
 # usage: run_chart CHECKOUT
@@ -125,10 +142,13 @@ settings: { repair_after: 10m, bytes_per_second: 64MiB }
 resources: { requests: { cpu: 50m, memory: 256Mi } }
 EOF
 
+  check_rejected_values
+
   step "install the chart"
   release install
   load_credentials
   has_members 3
+  check_status_command
   start_writes
 
   step "grow to six nodes"
@@ -204,6 +224,20 @@ imitate_cert_manager() {
   done
 }
 
+# Scrapes a pod with the token, the CA and the server name that the PodMonitor gives.
+scrape_like_pod_monitor() {
+  local token_name token_key ca_name ca_key server address
+  read -r token_name token_key ca_name ca_key server < <(kubectl get podmonitor ringkv --output json |
+    jq --raw-output '.spec.podMetricsEndpoints[0] |
+      [(.authorization.credentials, .tlsConfig.ca.secret | .name, .key), .tlsConfig.serverName] | @tsv')
+  address=$(pods | jq --raw-output '.items[0].status.podIP')
+
+  curl --silent --show-error --fail --noproxy '*' --cacert <(secret "$ca_name" "$ca_key") \
+    --oauth2-bearer "$(secret "$token_name" "$token_key")" --resolve "$server:7400:$address" --output metrics.txt \
+    "https://$server:7400/metrics"
+  grep '^ringkv_node_info' metrics.txt
+}
+
 # Installs the chart with every option, and with a user ID that the image does not know. Follows run_chart.
 run_chart_with_options() {
   local install
@@ -237,6 +271,7 @@ EOF
 
   REDISCLI_AUTH=$(cat creds/admin.token) redis-cli --tls --cacert ca.crt -h ringkv.ringkv.svc.cluster.local set key value
   [ "$(kvctl get key)" = value ]
+  scrape_like_pod_monitor
   kubectl get prometheusrule ringkv --output json | jq --exit-status '[.spec.groups[].rules[].alert] | index("RingkvDown")'
 
   kubectl create job backup --from cronjob/ringkv-backup

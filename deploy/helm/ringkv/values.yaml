@@ -1,9 +1,10 @@
 image:
   # Required: your build of the Dockerfile.
   repository: ""
-  # Defaults to the chart's version.
+  # A quoted string. Defaults to the chart's version.
   tag: ""
   pullPolicy: IfNotPresent
+  # Such as [{ name: registry }].
   pullSecrets: []
 
 # The number of nodes in each zone. To lower it, also name the nodes in `drain`.
@@ -11,7 +12,7 @@ nodesPerZone: 1
 # The nodes that an upgrade may take out of the cluster, such as [ringkv-a-1, ringkv-b-1, ringkv-c-1].
 drain: []
 
-# Each zone is a StatefulSet. `topologyZone` is your provider's name for it, and `nodes` overrides `nodesPerZone`.
+# Each of the three zones is a StatefulSet. `topologyZone` is your provider's name for it, and `nodes` overrides `nodesPerZone`.
 # Without `topologyZone`, the scheduler chooses, and never lets two of these zones share one of the provider's.
 zones:
   a: { topologyZone: "" }

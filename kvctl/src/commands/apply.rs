@@ -98,7 +98,10 @@ async fn apply(globals: &Globals, path: &Path, args: &Args) -> Result<(), Failur
 
     let observation = waiting.retry(async || Observation::fetch(&globals.client()).await).await?;
     let difference = Difference::between(&file, &observation)?;
-    report.show(difference.describe())?;
+    let awaited = observation.plan_in_progress().map(|plan| {
+        format!("wait for plan {} ({}), and compare again", plan.id, plan.changes.join(", "))
+    });
+    report.show(awaited.into_iter().chain(difference.describe()).collect())?;
     for remark in difference.remarks() {
         note(&format!("note: {remark}"));
     }

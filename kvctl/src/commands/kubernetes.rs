@@ -14,7 +14,7 @@ use std::time::Duration;
 use kvapi::{Endpoint, Scheme};
 use placement::NodeName;
 
-use self::api::Api;
+use self::api::{Api, Pod};
 use super::apply::{ClusterFile, Convergence, Drains, Options, Waiting, find_or_create};
 use super::plan::Overrides;
 use crate::credentials::parse_host;
@@ -66,6 +66,9 @@ enum Command {
         /// The revision that the pods should be annotated with.
         #[arg(long)]
         revision: String,
+        /// Keep a token for /metrics in a Secret.
+        #[arg(long)]
+        metrics_token: bool,
     },
 }
 
@@ -96,9 +99,19 @@ async fn run_job(globals: &Globals, args: Args) -> Result<(), Failure> {
             shrink::drain_undeclared(globals, &release, drains).await
         }
         Command::Create => release.create(globals).await.map(drop),
-        Command::Converge { revision } => {
+        Command::Converge { revision, metrics_token } => {
             rollout::restart_broken_pods(&release, &revision).await?;
             let globals = release.create(globals).await?;
+            if metrics_token {
+                let client = globals.client();
+                let mut waiting = Waiting::new(POD_TIMEOUT);
+                waiting
+                    .retry(async || secrets::keep_metrics_token(&release, &client).await)
+                    .await?;
+            }
+
+            // The nodes of stopped pods can be forgotten.
+            shrink::wait_for_undeclared_pods(&release).await?;
             release.apply(&globals).await?;
             rollout::restart_outdated_pods(&globals, &release, &revision).await
         }
@@ -106,6 +119,10 @@ async fn run_job(globals: &Globals, args: Args) -> Result<(), Failure> {
 }
 
 impl Release {
+    fn declares(&self, pod: &Pod) -> bool {
+        self.file.nodes.iter().any(|node| node.name.as_str() == pod.name)
+    }
+
     /// Returns a pod's name in the DNS. Its StatefulSet and its Service have the same name.
     fn host_of(&self, pod: &NodeName) -> String {
         let service = pod.as_str().rsplit_once('-').map_or(pod.as_str(), |(service, _)| service);

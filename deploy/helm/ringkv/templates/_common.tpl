@@ -29,7 +29,7 @@ securityContext:
 {{/* What the pods of nodes and Jobs have in common. It satisfies restricted Pod Security. */}}
 {{- define "ringkv.podSpec" -}}
 {{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") -}}
-{{- $context = mergeOverwrite $context .Values.podSecurityContext -}}
+{{- $context = mergeOverwrite $context (.Values.podSecurityContext | default dict) -}}
 {{- if or .Values.assignedUserIds (.Capabilities.APIVersions.Has "security.openshift.io/v1") -}}
 {{- $context = omit $context "runAsUser" "runAsGroup" "fsGroup" -}}
 {{- end -}}

@@ -70,10 +70,10 @@ template:
 {{- $ := .root -}}
 {{- $name := include "ringkv.name" $ -}}
 {{- $pods := list -}}
-{{- $certificates := list -}}
+{{- $renewed := list (printf "%s-metrics" $name) -}}
 {{- range include "ringkv.nodes" $ | fromJsonArray -}}
 {{- $pods = append $pods .name -}}
-{{- $certificates = append $certificates (printf "%s-tls" .name) -}}
+{{- $renewed = append $renewed (printf "%s-tls" .name) -}}
 {{- end -}}
 {{- $others := list (printf "%s-admin" $name) (printf "%s-ca" $name) (printf "%s-cluster" $name) -}}
 {{- $metadata := dict "name" .account "labels" (include "ringkv.labels" $ | fromYaml) "annotations" .annotations -}}
@@ -87,8 +87,8 @@ metadata: {{ toJson $metadata }}
 rules:
   # Kubernetes cannot limit `create` and `list` to names.
   - { apiGroups: [""], resources: [secrets], verbs: [create] }
-  - { apiGroups: [""], resources: [secrets], verbs: [get], resourceNames: {{ concat $others $certificates | toJson }} }
-  - { apiGroups: [""], resources: [secrets], verbs: [patch], resourceNames: {{ toJson $certificates }} }
+  - { apiGroups: [""], resources: [secrets], verbs: [get], resourceNames: {{ concat $others $renewed | toJson }} }
+  - { apiGroups: [""], resources: [secrets], verbs: [patch], resourceNames: {{ toJson $renewed }} }
   - { apiGroups: [""], resources: [pods], verbs: [list] }
   - { apiGroups: [""], resources: [pods], verbs: [delete], resourceNames: {{ toJson $pods }} }
   - { apiGroups: [""], resources: [pods/eviction], verbs: [create], resourceNames: {{ toJson $pods }} }

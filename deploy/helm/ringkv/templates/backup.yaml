@@ -2,8 +2,9 @@
 {{- $name := include "ringkv.name" . }}
 {{- $backup := .Values.backup }}
 {{- $target := required "set backup.target" $backup.target }}
-{{- if not (or $backup.claimName (hasPrefix "s3://" $target)) }}
-{{- fail "backup.target must begin with s3://, unless you set backup.claimName" }}
+{{- $isOnClaim := and $backup.claimName (hasPrefix "/backups/" (printf "%s/" (clean $target))) }}
+{{- if not (or $isOnClaim (hasPrefix "s3://" $target)) }}
+{{- fail "backup.target must begin with s3://, or with /backups if you set backup.claimName" }}
 {{- end }}
 {{- $node := include "ringkv.nodes" . | fromJsonArray | first }}
 {{- $common := list $target }}

@@ -10,6 +10,9 @@
 {{- $prepare = append $prepare (printf "--drain=%s" (join "," .)) }}
 {{- end }}
 {{- $converge := list "converge" (printf "--revision=%s" (include "ringkv.revision" .)) }}
+{{- if .Values.podMonitor.enabled }}
+{{- $converge = append $converge "--metrics-token" }}
+{{- end }}
 {{- /* A rollback runs the hook of the revision that it returns to, whose values cannot name later nodes. */}}
 {{- $hooks := list
   (dict "events" "pre-install,pre-upgrade" "account" $hookAccount "args" $prepare)

@@ -13,6 +13,8 @@ spec:
     - port: client
       scheme: https
       interval: 30s
+      authorization:
+        credentials: { name: {{ $name }}-metrics, key: token }
       tlsConfig:
         serverName: {{ $name }}
         ca: { secret: { name: {{ $node.name }}-tls, key: ca.crt } }

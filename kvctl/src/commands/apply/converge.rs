@@ -307,13 +307,19 @@ impl<'a> Convergence<'a> {
         cluster: &Observation,
         difference: &Difference,
     ) -> Result<Step, Failure> {
+        let is_conflict = |error: &ClientError| {
+            error.problem().is_some_and(|it| it.code == ProblemCode::Conflict)
+        };
+
         for node in &difference.dead_spares {
             let request = RemoveNodeRequest { node: node.clone() };
             match self.client.order::<Done>(FORGET_NODE_PATH, &request).await {
                 Ok(_) => {}
-                Err(error)
-                    if error.problem().is_some_and(|it| it.code == ProblemCode::Conflict) =>
-                {
+                // A spare stops responding a few seconds before it is marked down.
+                Err(error) if is_conflict(&error) && !cluster.has_down(node) => {
+                    return Ok(Step::Blocked(error.into()));
+                }
+                Err(error) if is_conflict(&error) => {
                     note(&format!("note: the spare {node} stays registered: {error}"));
                 }
                 Err(error) => return blocked_by(error),
@@ -359,7 +365,10 @@ fn blocked_by(error: ClientError) -> Result<Step, Failure> {
         ) || problem.rule.as_deref().is_some_and(|rule| RULES_OF_RACES.contains(&rule))
     });
 
+    let is_old_release = error.problem().is_some_and(|it| it.code == ProblemCode::NoSuchRoute);
+
     match error.kind() {
+        _ if is_old_release => Err(Failure { exit: Exit::Conflict, ..error.into() }),
         ErrorKind::Unavailable | ErrorKind::OutcomeUnknown => Ok(Step::Blocked(error.into())),
         _ if is_race => Ok(Step::Blocked(Failure { exit: Exit::Conflict, ..error.into() })),
         ErrorKind::Unsafe => Err(Failure { exit: Exit::Conflict, ..error.into() }),
@@ -388,12 +397,16 @@ fn absence(cluster: &Observation, difference: &Difference) -> Option<Failure> {
         Some(node) => rejected(
             format!("members are down: {}", list(down.iter().copied())),
             format!(
-                "start {node}, with its data or without, or evict it with `kvctl remove {node} --now`"
+                "start {node}, with its data or without, or evict it with `kvctl remove {node} \
+                 --now`; `kvctl status` may know why it is down"
             ),
         ),
         None => {
             let message = format!("nodes have not registered: {}", list(&difference.absent));
-            let hint = format!("start {first} with --seeds, and check its name in the file");
+            let hint = format!(
+                "start {first} with --seeds, and check its name in the file; `kvctl check` says if \
+                 it was evicted"
+            );
             Failure::new(Exit::NotFound, message).with_hint(hint)
         }
     })

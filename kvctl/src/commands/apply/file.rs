@@ -142,8 +142,10 @@ impl ClusterFile {
     }
 
     /// Returns a file that declares only the nodes of a cluster.
-    pub fn of_nodes(cluster_id: String, nodes: Vec<DeclaredNode>) -> Self {
-        Self { cluster_id: Some(cluster_id), nodes, ..Self::default() }
+    /// Returns a file with other nodes, which keeps only the settings.
+    pub fn with_nodes(&self, cluster_id: String, nodes: Vec<DeclaredNode>) -> Self {
+        let settings = self.settings.clone();
+        Self { cluster_id: Some(cluster_id), settings, nodes, ..Self::default() }
     }
 
     pub fn declares(&self, name: &NodeName) -> bool {

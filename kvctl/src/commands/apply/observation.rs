@@ -3,7 +3,7 @@
 use kvapi::plans::{
     ClusterSettings, MIGRATIONS_PATH, Migrations, PlanPhase, PlanRecord, SETTINGS_PATH,
 };
-use kvapi::{Client, ClusterStatus, NodeStatus};
+use kvapi::{Client, ClusterStatus, Health, NodeStatus};
 use placement::{NodeId, NodeName, NodeSpec, NodeState};
 
 use crate::exit::{Exit, Failure};
@@ -48,6 +48,11 @@ impl Observation {
     /// Returns whether a node responds.
     pub fn is_up(&self, node: NodeId) -> bool {
         self.status.nodes.iter().any(|it| it.id == node && it.info.is_some())
+    }
+
+    /// Returns whether the cluster has marked a node of this name as down.
+    pub fn has_down(&self, name: &NodeName) -> bool {
+        self.status.nodes.iter().any(|it| it.name == *name && it.health == Health::Down)
     }
 
     /// Returns the registered nodes that are neither in the ring nor evicted.

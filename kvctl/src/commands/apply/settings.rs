@@ -50,17 +50,32 @@ impl Setting {
         }
     }
 
+    /// Rejects what the cluster would reject, so that a dry run does too.
     pub fn parse(self, text: &str) -> Result<u64, String> {
         match self {
-            Self::RepairAfter | Self::Grace | Self::ScrubEvery | Self::ElectionTimeout => {
-                parse_span(text).map(millis)
-            }
+            Self::Grace => parse_span(text).map(millis),
+            Self::RepairAfter => match parse_span(text).map(millis)? {
+                1..1000 => Err("expected 0 or at least 1s".to_owned()),
+                delay => Ok(delay),
+            },
+            Self::ScrubEvery => match parse_span(text).map(millis)? {
+                1..60_000 => Err("expected 0 or at least 1m".to_owned()),
+                period => Ok(period),
+            },
+            Self::ElectionTimeout => match parse_span(text).map(millis)? {
+                timeout @ 800..=20_000 => Ok(timeout),
+                _ => Err("expected 800ms to 20s".to_owned()),
+            },
             // The cluster would raise such a rate, and never match the file.
             Self::BytesPerSecond => match parse_amount(text)? {
                 1..1024 => Err("expected 0 or at least 1KiB: add a unit, as in 32MiB".to_owned()),
                 rate => Ok(rate),
             },
-            Self::MovesPerNode | Self::MembershipVoters => positive::<u32>(text).map(u64::from),
+            Self::MovesPerNode => positive::<u32>(text).map(u64::from),
+            Self::MembershipVoters => match positive::<u32>(text)? {
+                voters @ (3 | 5) => Ok(voters.into()),
+                _ => Err("expected 3 or 5".to_owned()),
+            },
         }
     }
 

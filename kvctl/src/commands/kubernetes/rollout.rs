@@ -68,7 +68,7 @@ pub async fn restart_outdated_pods(
 
 async fn declared_pods(release: &Release) -> Result<Vec<Pod>, Failure> {
     let mut pods = release.api.pods(&release.name).await?;
-    pods.retain(|pod| release.file.nodes.iter().any(|node| node.name.as_str() == pod.name));
+    pods.retain(|pod| release.declares(pod));
     Ok(pods)
 }
 

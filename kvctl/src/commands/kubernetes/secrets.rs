@@ -6,8 +6,10 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
-use kvapi::token::Token;
-use kvapi::{ClientCredentials, Security};
+use kvapi::token::{
+    CreateToken, CreatedToken, REVOKE_TOKEN_PATH, RevokeToken, Scopes, TOKENS_PATH, Token, Tokens,
+};
+use kvapi::{Client, ClientCredentials, Security};
 use placement::NodeName;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;
@@ -22,6 +24,9 @@ const CA_BUNDLE: &str = "ca.crt";
 const CERTIFICATE: &str = "tls.crt";
 const KEY: &str = "tls.key";
 const CLUSTER_ID: &str = "cluster-id";
+const TOKEN: &str = "token";
+/// The name of the PodMonitor's token in the cluster.
+const METRICS_TOKEN_NAME: &str = "pod-monitor";
 
 /// A certificate is renewed in the last third of its lifetime.
 const RENEWAL_DIVISOR: i64 = 3;
@@ -106,10 +111,7 @@ pub async fn renew(release: &Release, host_names: Option<&[String]>) -> Result<(
 
         let name = node_secret_name(node);
         let data = issue(&credentials, node, hosts)?;
-        match secret {
-            Some(_) => release.api.update_secret(&name, &data).await?,
-            None => release.api.create_secret(&name, data).await.map(drop)?,
-        }
+        store(release, &name, secret.is_some(), data).await?;
         note(&format!("issued the certificate of {node}"));
     }
     Ok(())
@@ -134,6 +136,42 @@ async fn create_admin_token(release: &Release) -> Result<(), Failure> {
         (credentials::ADMIN_FINGERPRINT, token.fingerprint()),
     ]);
     release.api.create_secret(&name, data).await.map(drop)
+}
+
+/// Creates a token for `/metrics`, unless its Secret has a token that the cluster knows.
+pub async fn keep_metrics_token(release: &Release, client: &Client) -> Result<(), Failure> {
+    let secret_name = format!("{}-metrics", release.name);
+    let secret = release.api.secret(&secret_name).await?;
+    let stored = secret.as_ref().and_then(|secret| Token::parse(secret.get(TOKEN)?.trim()));
+    let stored_id = stored.map(|token| format!("{:016x}", token.id));
+
+    let Tokens { tokens, .. } = client.ask(TOKENS_PATH).await?;
+    if tokens.iter().any(|token| Some(&token.id) == stored_id.as_ref()) {
+        return Ok(());
+    }
+
+    // An earlier Job may have been killed before it stored its token.
+    let name = METRICS_TOKEN_NAME.to_owned();
+    if tokens.iter().any(|token| token.name == name) {
+        client.order::<Tokens>(REVOKE_TOKEN_PATH, &RevokeToken { name: name.clone() }).await?;
+    }
+
+    let scopes = Scopes { metrics: true, ..Scopes::default() };
+    let request = CreateToken { name, scopes, valid_ms: None };
+    let created: CreatedToken = client.order(TOKENS_PATH, &request).await?;
+    store(release, &secret_name, secret.is_some(), data_of([(TOKEN, created.token)])).await
+}
+
+async fn store(
+    release: &Release,
+    name: &str,
+    exists: bool,
+    data: SecretData,
+) -> Result<(), Failure> {
+    match exists {
+        true => release.api.update_secret(name, &data).await,
+        false => release.api.create_secret(name, data).await.map(drop),
+    }
 }
 
 /// Puts the release's CA into a new credentials directory. A release without a CA adopts the directory's.

@@ -1,6 +1,6 @@
 //! Drains the nodes whose pods a release is about to stop. Helm changes nothing unless this succeeds.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use placement::{NodeName, NodeState};
 
@@ -15,6 +15,9 @@ use crate::output::note;
 
 /// How long to look for a cluster that may be down.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Longer than a pod's termination grace period.
+const TERMINATION_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns once no node outside the release's file holds replicas.
 pub async fn drain_undeclared(
@@ -27,8 +30,7 @@ pub async fn drain_undeclared(
         return Ok(());
     }
 
-    let is_declared = |name: &str| release.file.nodes.iter().any(|node| node.name.as_str() == name);
-    let stops_pods = pods.iter().any(|pod| !is_declared(&pod.name));
+    let stops_pods = !pods.iter().all(|pod| release.declares(pod));
     let (globals, cluster) = match observe(globals, release).await {
         Ok(observed) => observed,
         // An upgrade must be able to repair a cluster that is down, or that was never created.
@@ -52,6 +54,19 @@ pub async fn drain_undeclared(
     Convergence::new(globals, &file, options, Waiting::new(POD_TIMEOUT)).run().await?;
     note("The drained nodes hold no replicas.");
     Ok(())
+}
+
+/// Waits until the pods outside the release's file are gone. A pod on a dead machine may never go, so a
+/// timeout is not an error.
+pub async fn wait_for_undeclared_pods(release: &Release) -> Result<(), Failure> {
+    let deadline = Instant::now() + TERMINATION_TIMEOUT;
+    loop {
+        let pods = release.api.pods(&release.name).await?;
+        if pods.iter().all(|pod| release.declares(pod)) || Instant::now() >= deadline {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 async fn observe(globals: &Globals, release: &Release) -> Result<(Globals, Observation), Failure> {
@@ -103,5 +118,6 @@ fn remaining_nodes(release: &Release, cluster: &Observation) -> ClusterFile {
     let nodes = release.file.nodes.iter().filter(is_in_use);
     let nodes = nodes.map(|node| DeclaredNode { weight: None, ..node.clone() });
 
-    ClusterFile::of_nodes(cluster.status.cluster_id.clone(), nodes.collect())
+    // The settings may be what lets the drain finish.
+    release.file.with_nodes(cluster.status.cluster_id.clone(), nodes.collect())
 }

@@ -43,6 +43,8 @@ fn mistakes_are_rejected_with_their_cause() {
         (format!("partitions = 16\nplanned_nodes = 9\n{NODE}"), "not both"),
         (format!("[settings]\nrepair = \"1m\"\n{NODE}"), "repair_after"),
         (format!("[settings]\nbytes_per_second = 32\n{NODE}"), "add a unit"),
+        (format!("[settings]\nelection_timeout = \"1ms\"\n{NODE}"), "800ms to 20s"),
+        (format!("[settings]\nmembership_voters = 4\n{NODE}"), "3 or 5"),
     ] {
         let error = error_of(&text);
         assert!(error.contains(expected), "{text}: {error}");
