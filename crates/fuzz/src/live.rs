@@ -59,7 +59,7 @@ impl Live {
                 memory_bytes: 1 << 30,
                 disk_reserve_bytes: 0,
                 rejoin: false,
-stall_timeout: None,
+                stall_timeout: None,
                 storage: StorageSettings::default(),
                 settings: Settings::default(),
                 shards: kvcore::Shards::ONE,
