@@ -57,7 +57,7 @@ fn run_with_returning_nodes(setup: Setup) -> Outcome {
     }
 
     let world = &cluster.world;
-    let (counters, trace, simulated) = (world.counters.clone(), world.trace(), world.now);
+    let (counters, trace, simulated) = (world.counters, world.trace(), world.now);
     cluster.heal_and_check();
     Outcome { counters, trace, simulated, violation: None }
 }
