@@ -100,6 +100,12 @@ impl FramedConnection {
             && !admissions.has_recent_dial_timeout(self.node)
             && Box::pin(is_running(local, self.node, predecessor)).await
         {
+            // Another connection may have admitted this peer during the probe. The predecessor is
+            // then rejected too, and both would be fenced.
+            let (_, current) = admissions.introduction(local.id(), view, self.node);
+            if current != admitted {
+                return Err(AdmissionError::Superseded);
+            }
             verdict = Verdict::Duplicate;
         }
 
