@@ -31,6 +31,10 @@ pub(crate) use kind::Kind;
 pub(crate) use line::Line;
 pub use requester::Requester;
 
+/// The time that a starting node adopts is behind by a heartbeat's delay. Up to this lag, the node's own
+/// clock dates its start better.
+const ADOPTION_LAG_MS: u64 = 500;
+
 /// Commands whose effects have not been seen yet are few, because each takes a moment.
 const COMMANDS_MAX: usize = 256;
 
@@ -191,8 +195,12 @@ impl Journal {
     pub(crate) fn release_entries(&self) {
         let held = self.state.lock().held.take().unwrap_or_default();
         let timeline_ahead_ms = self.clock.timeline_ahead_ms();
-        let dated =
-            |(at, entry)| Entry { at_ms: self.clock.unix_ms(at), timeline_ahead_ms, ..entry };
+        let dated = |(at, entry): (Time, Entry)| {
+            let adopted_ms = self.clock.unix_ms(at);
+            let is_plausible = (adopted_ms..adopted_ms + ADOPTION_LAG_MS).contains(&entry.at_ms);
+            let at_ms = if is_plausible { entry.at_ms } else { adopted_ms };
+            Entry { at_ms, timeline_ahead_ms, ..entry }
+        };
         self.merge(held.into_iter().map(dated));
     }
 
