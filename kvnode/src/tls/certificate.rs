@@ -49,8 +49,15 @@ impl Validity {
         self.expires_s.saturating_sub(now_s) < threshold_s
     }
 
-    pub fn first_to_expire(self, other: Self) -> Self {
-        if other.expires_s < self.expires_s { other } else { self }
+    /// Moves the expiry to that of an issuer that expires first. The longer lifetime counts, so that a
+    /// short-lived CA does not delay the warning.
+    pub fn limited_by(self, issuer: Self) -> Self {
+        if issuer.expires_s >= self.expires_s {
+            return self;
+        }
+
+        let lifetime_s = self.lifetime_s().max(issuer.lifetime_s());
+        Self { not_before_s: issuer.expires_s.saturating_sub(lifetime_s), ..issuer }
     }
 }
 

@@ -149,7 +149,7 @@ impl Credentials {
         self.shared.loaded.load().validity.expires_s
     }
 
-    /// Returns the lifetime in seconds of the certificate that expires then.
+    /// Returns the certificate's lifetime in seconds, or that of a longer-lived CA that expires first.
     #[must_use]
     pub fn lifetime_s(&self) -> i64 {
         self.shared.loaded.load().validity.lifetime_s()
@@ -326,7 +326,7 @@ impl Loaded {
         let validity_of = |it: &CertificateDer<'_>| Some(Certificate::parse(it).ok()?.validity);
         let last_ca = ca_certs.iter().filter_map(validity_of).max_by_key(|it| it.expires_s);
         let issuers = intermediates.iter().filter_map(validity_of).chain(last_ca);
-        let validity = issuers.fold(certificate.validity, Validity::first_to_expire);
+        let validity = issuers.fold(certificate.validity, Validity::limited_by);
         let client = client.allow_unauthenticated().build().map_err(|error| fails(&error))?;
         let server = |versions: &[&'static SupportedProtocolVersion], verifier| {
             let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));

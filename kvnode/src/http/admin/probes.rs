@@ -99,7 +99,7 @@ pub async fn metrics(State(app): State<Arc<App>>, _: Params<NoParams>) -> impl I
 
         let name = "ringkv_certificate_lifetime_seconds";
         let help =
-            "Length of the validity period that ends at this node's certificate expiry time.";
+            "Lifetime of this node's certificate, or of a longer-lived CA that expires first.";
         gauge(&mut text, name, help, &[(String::new(), credentials.lifetime_s() as f64)]);
     }
 
