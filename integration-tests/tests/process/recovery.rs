@@ -108,6 +108,8 @@ async fn an_old_majority_does_not_overwrite_recovered_data() -> anyhow::Result<(
     // The recovery does not cover n4, which keeps the old majority's data even if it learns of the
     // recovery.
     cluster.node(3).kill()?;
+    // A starting node meets its peers before it listens for clients.
+    cluster.wait_status(0, "/livez", 200).await?;
     ledger.check_through(&cluster.addresses(), 0).await?;
     cluster.finish()
 }
