@@ -123,6 +123,13 @@ impl ReadGate {
         LogIndex(self.applied.load(Ordering::Acquire))
     }
 
+    /// Returns the index that a follower must reach before it serves a read, once this leader has
+    /// confirmed its leadership. Returns `None` if the gate has closed since.
+    #[must_use]
+    pub fn read_index(&self) -> Option<LogIndex> {
+        Some(self.applied()).filter(|applied| applied.get() > 0)
+    }
+
     /// Returns the latest time at which this replica is proven up to date: everything committed
     /// before that time is visible here. `None` if nothing has been proven since the process
     /// started.

@@ -96,17 +96,17 @@ impl World {
 
     /// Handles the result of the quorum round with which the leader confirms its leadership.
     pub(super) fn leader_confirmed(&mut self, read: FollowerRead, reply: &Reply) {
-        let index = self.applied(read.leader, read.attempt);
+        let index = self.read_index(read.leader, read.attempt);
         match (reply, index) {
             (Reply::Readable, Some(index)) => self.send_read_index(read, index),
             _ => self.respond(read.attempt, Response::NotApplied(None)),
         }
     }
 
-    fn applied(&self, number: usize, attempt: Attempt) -> Option<LogIndex> {
+    fn read_index(&self, number: usize, attempt: Attempt) -> Option<LogIndex> {
         let group = GroupId::of_partition(self.keys[self.requests[attempt.request].key].partition);
         let process = self.nodes[number].process.as_ref()?;
-        process.gates.get(&group).map(|gate| gate.applied())
+        process.gates.get(&group)?.read_index()
     }
 
     /// Executes the next step of a follower read on node `number`.

@@ -30,8 +30,8 @@ impl LocalStore {
         deadline: Instant,
     ) -> Result<LogIndex, Rejection> {
         self.confirm_leadership(partition, deadline).await?;
-        let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
-        Ok(self.replica(partition).ok_or_else(no_replica)?.gate.applied())
+        let index = self.replica(partition).and_then(|replica| replica.gate.read_index());
+        index.ok_or_else(|| Rejection::NoReplica { epoch: self.view.epoch() })
     }
 
     /// Returns the leader that the local replica follows, unless that is this node.
