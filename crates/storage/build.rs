@@ -2,13 +2,14 @@
 //! version.
 
 fn main() {
-    const SOURCES: [&str; 7] = [
+    const SOURCES: [&str; 8] = [
         "src/compaction/inspect.cc",
         "src/compaction/rate.cc",
         "src/compaction/tombstones.cc",
         "src/memtable.cc",
         "src/page/without_blobs.cc",
         "src/readahead.cc",
+        "src/stopped/flushed.cc",
         "src/trash.cc",
     ];
     SOURCES.iter().for_each(|source| println!("cargo:rerun-if-changed={source}"));

@@ -71,7 +71,10 @@ pub use page::{Page, PageRecord, PageRequest};
 pub use pressure::WriteMeter;
 pub use read_point::ReadPoint;
 pub use sidecar::SidecarFile;
-pub use stopped::{StoppedCluster, StoppedStore, with_original_paths};
+pub use stopped::{
+    LaterRow, RowsState, Salvage, SalvagedReplica, StoppedCluster, StoppedStore, WalScope,
+    with_original_paths,
+};
 pub use store::StoreHandle;
 pub use sync::{SyncThread, SyncWatch};
 pub use transactions::{LockRange, decode_lock, decode_system_row};

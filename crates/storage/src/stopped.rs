@@ -1,14 +1,18 @@
 //! Reads the data directory of a stopped node, of any format version, without modifying it.
 //!
-//! RocksDB opens a temporary shadow directory instead. It holds symbolic links to the table and
-//! blob files, which RocksDB never modifies, and copies of the other files. So a damaged WAL can be
-//! truncated, and the data before the damage can be read.
+//! RocksDB opens a temporary [`Shadow`] directory instead. It replays the WAL only if a scan finds
+//! no hole. Otherwise the [`Salvager`] does, and keeps what follows the damage.
+
+mod batch;
+mod flushed;
+mod salvage;
+mod scan;
+mod shadow;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::ops::ControlFlow;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -19,37 +23,62 @@ use kvcore::{ClusterId, Generation, GroupId, Level, LogIndex, Revision};
 use librocksdb_sys as ffi;
 use placement::{PartitionBits, PartitionId, RingSnapshot};
 use raft::eraftpb::Entry;
-use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, DB, DBRawIterator, DBRecoveryMode};
-use tempfile::TempDir;
+use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, DB, DBRawIterator};
 
+pub use self::salvage::{RowsState, Salvage, SalvagedReplica};
+use self::salvage::{Salvager, TAG_ENTRY, TAG_ROW, tagged};
+use self::scan::{Event, Hole, scan};
+pub use self::shadow::with_original_paths;
+use self::shadow::{Shadow, Strictness, newest_manifest};
 use super::boot::parse_index;
 use super::error::{Damage, OpenError, StorageError, chain};
 use super::identity::{self, FORMAT_FILE, LOCK_FILE, STORE};
-use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange, MetaKey};
-use super::options::{self, StorageSettings};
+use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange, LOG_KEY_BYTES, MetaKey};
 use super::read_point::scan_options;
-use super::wal::{self, WalError};
-use super::{codec, manifest, outdated, synced};
+use super::wal::{self, Position, WalError};
+use super::{codec, outdated, synced};
 
-/// The name prefix of the shadow directory.
-const SHADOW_PREFIX: &str = "ringkv-store-";
-const SHADOW_RANDOM_BYTES: usize = 6;
+type Replicas = BTreeMap<PartitionId, (ReplicaRecord, Progress)>;
 
 /// The store of a stopped node. The node cannot start while this exists.
 #[derive(Debug)]
 pub struct StoppedStore {
     // Declared first, so that it is closed before its directory is removed.
     db: DB,
-    _shadow: TempDir,
+    _shadow: Shadow,
     _lock: Option<File>,
     /// The data directory.
     pub path: PathBuf,
     /// The stored cluster information; `None` if the node never joined a cluster.
     pub cluster: Option<StoppedCluster>,
-    /// The partition replicas.
-    pub replicas: BTreeMap<PartitionId, (ReplicaRecord, Progress)>,
+    /// The partition replicas. If there is a `salvage`, their rows may not match their progress.
+    pub replicas: Replicas,
     /// Reasons why the store may lack writes that its node had acknowledged.
     pub losses: Vec<String>,
+    /// Whether the store may lack writes that `salvage` does not account for.
+    pub has_unknown_losses: bool,
+    /// What is known about the replicas, if the WAL could not be replayed as usual.
+    pub salvage: Option<Salvage>,
+}
+
+/// Which part of a damaged WAL is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WalScope {
+    /// The records up to the damage that ended the replay of the rows.
+    BeforeDamage,
+    /// All intact records.
+    All,
+}
+
+/// The last write of a row in the WAL after its damage. The replica's rows do not include it.
+#[derive(Clone, Copy, Debug)]
+pub struct LaterRow<'a> {
+    pub generation: Generation,
+    pub key: &'a [u8],
+    /// The applied index at which the row had this value.
+    pub applied: LogIndex,
+    /// `None` if the row was deleted.
+    pub row: Option<&'a [u8]>,
 }
 
 /// The cluster information stored by a stopped node.
@@ -79,9 +108,6 @@ impl StoppedStore {
     /// # Errors
     /// [`OpenError`]; [`OpenError::Damaged`] if none of the data can be trusted.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
-        let io = |source| read_error(path, source);
-        let damaged = |source| OpenError::Damaged { path: path.to_owned(), source };
-
         let mut losses = Vec::new();
         let format = fs::read(path.join(FORMAT_FILE)).unwrap_or_default();
         let level = match identity::parse_level(path, &format) {
@@ -109,32 +135,21 @@ impl StoppedStore {
             }
         }
 
-        let mut shadow = prepare_shadow(path, &mut losses)?;
-        let db = match open_engine(shadow.path(), Strictness::AsNode) {
-            Ok(db) => db,
-            Err(error) => {
-                losses.push(with_original_paths(error.as_ref(), path));
-                shadow = prepare_shadow(path, &mut Vec::new())?;
-                wal::truncate_at_gap(shadow.path()).map_err(io)?;
-                // RocksDB does not open a store without a WAL file. This empty one is too old to be
-                // replayed.
-                File::create(wal::path(shadow.path(), 0)).map_err(io)?;
-                open_engine(shadow.path(), Strictness::UpToDamage)
-                    .map_err(|_| damaged(Damage::Engine(error)))?
-            }
-        };
-
-        let mut store = Self {
+        let shadow = Shadow::create(path, &mut losses)?;
+        let has_unknown_losses = !losses.is_empty();
+        let (db, shadow, salvage) = replay(path, shadow, &mut losses)?;
+        let (cluster, replicas) = read_meta(&db, path)?;
+        Ok(Self {
             db,
             _shadow: shadow,
             _lock: lock,
             path: path.to_owned(),
-            cluster: None,
-            replicas: BTreeMap::new(),
+            cluster,
+            replicas,
             losses,
-        };
-        store.read_meta().map_err(|error| OpenError::from_storage_error(path, error))?;
-        Ok(store)
+            has_unknown_losses,
+            salvage,
+        })
     }
 
     /// Formats an error of this store, using the paths of the original files.
@@ -143,35 +158,63 @@ impl StoppedStore {
         with_original_paths(&chain(error), &self.path)
     }
 
-    /// Reads a partition's log entries after `index`, up to the first missing or unreadable entry.
-    #[must_use]
+    /// Visits a partition's log entries after `index`. If there is a `salvage`, they can have gaps,
+    /// repeat, and include entries that were overwritten later.
+    ///
+    /// # Errors
+    /// [`StorageError`] if an entry is unreadable. Some entries may have been visited.
     pub fn entries_after(
         &self,
         partition: PartitionId,
         index: LogIndex,
-    ) -> (Vec<Entry>, Option<StorageError>) {
+        scope: WalScope,
+        mut visit: impl FnMut(Entry),
+    ) -> Result<(), StorageError> {
         let group = GroupId::of_partition(partition);
-        let mut entries = Vec::new();
-        let mut read = || {
-            let mut rows =
-                self.scan(Family::Log, keys::log_range(group, index.next(), LogIndex(u64::MAX)));
-            let mut expected = index.next();
-            while let Some((key, value)) = rows.item() {
-                if parse_index(key)? != expected {
-                    return Err(StorageError::contradiction(
-                        Family::Log,
-                        key,
-                        format!("entry {expected} is missing"),
-                    ));
+        let range = keys::log_range(group, index.next(), LogIndex(u64::MAX));
+        let decode =
+            |key: &[u8], value: &[u8]| codec::decode_entry(group, parse_index(key)?, value);
+
+        if let Some(replica) = self.salvage.as_ref().and_then(|it| it.replicas.get(&partition)) {
+            self.visit_salvaged(TAG_ENTRY, &range, |key, value| {
+                let (key, suffix) = key.split_at(LOG_KEY_BYTES);
+                let is_after_damage = suffix[0] != 0;
+                if scope == WalScope::All || !is_after_damage {
+                    visit(decode(key, value)?);
                 }
-                entries.push(codec::decode_entry(group, expected, value)?);
-                expected = expected.next();
-                rows.next();
+                Ok(())
+            })?;
+            if replica.is_flushed_log_obsolete {
+                return Ok(());
             }
-            rows.status().map_err(StorageError::engine("reading the log"))
-        };
-        let error = read().err();
-        (entries, error)
+        }
+
+        let mut rows = scan_range(&self.db, Family::Log, range);
+        while let Some((key, value)) = rows.item() {
+            visit(decode(key, value)?);
+            rows.next();
+        }
+        rows.status().map_err(StorageError::engine("reading the log"))
+    }
+
+    /// Visits the rows of a partition that were written after damage in the WAL.
+    ///
+    /// # Errors
+    /// [`StorageError`] if the temporary directory is unreadable.
+    pub fn later_rows(
+        &self,
+        partition: PartitionId,
+        mut visit: impl FnMut(LaterRow<'_>),
+    ) -> Result<(), StorageError> {
+        let range = keys::partitions_range(partition, partition);
+        self.visit_salvaged(TAG_ROW, &range, |key, value| {
+            let (_, generation, key) = keys::parse_data(key).expect("the salvager has parsed it");
+            let (applied, rest) = value.split_first_chunk().expect("the salvager has written it");
+            let applied = LogIndex(u64::from_le_bytes(*applied));
+            let row = rest.strip_prefix(&[u8::from(true)]);
+            visit(LaterRow { generation, key, applied, row });
+            Ok(())
+        })
     }
 
     /// Reads a stored row.
@@ -185,15 +228,18 @@ impl StoppedStore {
         Ok(row.map_err(StorageError::engine("reading a record"))?.map(Bytes::from))
     }
 
-    /// Visits the rows of a generation in key order, until `visit` breaks. Fails at the first
-    /// unreadable row.
+    /// Visits the rows of a generation in key order, from the key `from` until `visit` breaks.
+    /// Fails at the first unreadable row.
     pub fn rows<B>(
         &self,
         partition: PartitionId,
         generation: Generation,
+        from: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<B>,
     ) -> Result<ControlFlow<B>, StorageError> {
-        let mut rows = self.scan(Family::Data, keys::data_range(partition, generation));
+        let from = keys::data(partition, generation, from);
+        let range = KeyRange { from, ..keys::data_range(partition, generation) };
+        let mut rows = scan_range(&self.db, Family::Data, range);
         while let Some((key, row)) = rows.item() {
             if let ControlFlow::Break(reason) = visit(&key[DATA_PREFIX_BYTES..], row) {
                 return Ok(ControlFlow::Break(reason));
@@ -251,49 +297,128 @@ impl StoppedStore {
         }
     }
 
-    fn read_meta(&mut self) -> Result<(), StorageError> {
-        let mut records = BTreeMap::new();
-        let mut progress = BTreeMap::new();
-        let mut views = Vec::new();
-        let mut rows = self.db.raw_iterator_cf(self.family(Family::Meta));
+    /// Visits what the [`Salvager`] has kept under a tag. The keys are passed without the tag.
+    fn visit_salvaged(
+        &self,
+        tag: u8,
+        range: &KeyRange,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        let mut rows = self.db.raw_iterator_opt(scan_options(tagged(tag, range)));
         rows.seek_to_first();
         while let Some((key, value)) = rows.item() {
-            match keys::parse_meta(key) {
-                Some(MetaKey::View | MetaKey::Cluster | MetaKey::AcceptedView) => {
-                    let view = decode_cluster(value)
-                        .map_err(|error| StorageError::value(Family::Meta, key, error))?;
-                    views.push(view);
-                }
-                Some(MetaKey::Replica(group)) => {
-                    records.insert(group, codec::decode::<ReplicaRecord>(key, value)?);
-                }
-                Some(MetaKey::Progress(group)) => {
-                    progress.insert(group, codec::decode::<Progress>(key, value)?);
-                }
-                Some(_) | None => {}
-            }
+            visit(&key[1..], value)?;
             rows.next();
         }
-        rows.status().map_err(StorageError::engine("reading the node's state"))?;
-        drop(rows);
-
-        self.cluster = views.into_iter().max_by_key(|view| view.revision);
-        let replica = |(group, record): (GroupId, _)| {
-            Some((group.partition()?, (record, *progress.get(&group)?)))
-        };
-        self.replicas = records.into_iter().filter_map(replica).collect();
-        Ok(())
-    }
-
-    fn scan(&self, family: Family, range: KeyRange) -> DBRawIterator<'_> {
-        let mut rows = self.db.raw_iterator_cf_opt(self.family(family), scan_options(range));
-        rows.seek_to_first();
-        rows
+        rows.status().map_err(StorageError::engine("reading the salvaged write-ahead log"))
     }
 
     fn family(&self, family: Family) -> &ColumnFamily {
-        self.db.cf_handle(family.name()).expect("opened with every column family")
+        family_of(&self.db, family)
     }
+}
+
+/// Opens the shadow of the data directory `path` with its WAL replayed. Adds any damage to `losses`.
+fn replay(
+    path: &Path,
+    mut shadow: Shadow,
+    losses: &mut Vec<String>,
+) -> Result<(DB, Shadow, Option<Salvage>), OpenError> {
+    let io = |source| read_error(path, source);
+    let synced = synced::read_mark(path, synced::WAL);
+
+    let mut first_hole = None;
+    scan(shadow.path(), &shadow.flushed, synced, &mut |event| {
+        if let Event::Hole(hole) = event {
+            first_hole.get_or_insert(hole.at);
+        }
+        Ok(())
+    })
+    .map_err(io)?;
+
+    let mut is_damage_unlocated = false;
+    if let Some(Position { log, offset }) = first_hole {
+        losses.push(format!("its write-ahead log {log:06}.log is damaged from byte {offset}"));
+    } else {
+        let error = match wal::prepare(shadow.path(), synced) {
+            Ok(()) => match shadow.open(Strictness::AsNode) {
+                Ok(db) => return Ok((db, shadow, None)),
+                Err(error) => error.into_string(),
+            },
+            Err(WalError::Damage(damage)) => damage.to_string(),
+            Err(WalError::Io(error)) => return Err(io(error)),
+        };
+        is_damage_unlocated = !error.contains(".sst") && !error.contains(".blob");
+        losses.push(with_original_paths(&error, path));
+        shadow = Shadow::create(path, &mut Vec::new())?;
+    }
+
+    let logs = shadow.move_logs_aside().map_err(io)?;
+    let db = shadow.open(Strictness::Tolerant).map_err(|error| OpenError::Damaged {
+        path: path.to_owned(),
+        source: Damage::Engine(error),
+    })?;
+
+    let (_, flushed_replicas) = read_meta(&db, path)?;
+    let mut salvager = Salvager::new(&db, &shadow.flushed, flushed_replicas);
+    let [oldest_log, .., newest_log] = shadow.flushed.first_logs();
+    // Damage that only RocksDB has found could be anywhere, so both ends count as lost.
+    let assume_hole = |salvager: &mut Salvager<'_>, log| match is_damage_unlocated {
+        true => salvager.handle(Event::Hole(Hole::in_files(log, newest_log))).map_err(io),
+        false => Ok(()),
+    };
+    assume_hole(&mut salvager, oldest_log)?;
+    scan(&logs, &shadow.flushed, synced, &mut |event| salvager.handle(event)).map_err(io)?;
+    assume_hole(&mut salvager, newest_log)?;
+
+    let (_, replicas) = read_meta(&db, path)?;
+    let salvage = salvager.finish(&replicas).map_err(io)?;
+    fs::remove_dir_all(logs).map_err(io)?;
+    Ok((db, shadow, Some(salvage)))
+}
+
+fn read_meta(db: &DB, path: &Path) -> Result<(Option<StoppedCluster>, Replicas), OpenError> {
+    let invalid = |error| OpenError::from_storage_error(path, error);
+
+    let mut records = BTreeMap::new();
+    let mut progress = BTreeMap::new();
+    let mut views = Vec::new();
+    let mut rows = db.raw_iterator_cf(family_of(db, Family::Meta));
+    rows.seek_to_first();
+    while let Some((key, value)) = rows.item() {
+        match keys::parse_meta(key) {
+            Some(MetaKey::View | MetaKey::Cluster | MetaKey::AcceptedView) => {
+                let view = decode_cluster(value)
+                    .map_err(|error| invalid(StorageError::value(Family::Meta, key, error)))?;
+                views.push(view);
+            }
+            Some(MetaKey::Replica(group)) => {
+                records.insert(group, codec::decode::<ReplicaRecord>(key, value).map_err(invalid)?);
+            }
+            Some(MetaKey::Progress(group)) => {
+                progress.insert(group, codec::decode::<Progress>(key, value).map_err(invalid)?);
+            }
+            Some(_) | None => {}
+        }
+        rows.next();
+    }
+    rows.status().map_err(StorageError::engine("reading the node's state")).map_err(invalid)?;
+
+    let cluster = views.into_iter().max_by_key(|view| view.revision);
+    let replica = |(group, record): (GroupId, _)| {
+        Some((group.partition()?, (record, *progress.get(&group)?)))
+    };
+    Ok((cluster, records.into_iter().filter_map(replica).collect()))
+}
+
+fn scan_range(db: &DB, family: Family, range: KeyRange) -> DBRawIterator<'_> {
+    let mut rows = db.raw_iterator_cf_opt(family_of(db, family), scan_options(range));
+    rows.seek_to_first();
+    rows
+}
+
+fn family_of(db: &DB, family: Family) -> &ColumnFamily {
+    db.cf_handle(family.name()).expect("opened with every column family")
 }
 
 /// Decodes a stored cluster state. If it uses another hash, only its leading fields are decoded;
@@ -322,113 +447,6 @@ fn decode_cluster(bytes: &[u8]) -> Result<StoppedCluster, DecodeError> {
     }
 }
 
-/// Returns the name of the store's highest-numbered manifest.
-fn newest_manifest(store: &Path) -> Option<String> {
-    let names = fs::read_dir(store).ok()?.filter_map(|it| it.ok()?.file_name().into_string().ok());
-    let numbered = names.filter_map(|it| Some((it.strip_prefix("MANIFEST-")?.parse().ok()?, it)));
-    numbered.max().map(|(_, name): (u64, String)| name)
-}
-
 fn read_error(path: &Path, source: io::Error) -> OpenError {
     OpenError::Io { what: "reading data directory", path: path.to_owned(), source }
-}
-
-/// Creates the shadow of the data directory `path`, and repairs its `CURRENT` file and logs. Adds
-/// what the repairs may have lost to `losses`.
-fn prepare_shadow(path: &Path, losses: &mut Vec<String>) -> Result<TempDir, OpenError> {
-    let io = |source| read_error(path, source);
-
-    let shadow = tempfile::Builder::new()
-        .prefix(SHADOW_PREFIX)
-        .rand_bytes(SHADOW_RANDOM_BYTES)
-        .tempdir()
-        .map_err(|source| OpenError::Io {
-            what: "creating a directory in TMPDIR,",
-            path: std::env::temp_dir(),
-            source,
-        })?;
-    fill_shadow(shadow.path(), &path.join(STORE)).map_err(io)?;
-
-    let current = shadow.path().join("CURRENT");
-    let named = fs::read_to_string(&current).unwrap_or_default();
-    if let Some(newest) = newest_manifest(shadow.path())
-        && !named.strip_suffix('\n').is_some_and(|name| shadow.path().join(name).is_file())
-    {
-        losses.push(format!("db/CURRENT is missing or damaged, so {newest} is used"));
-        fs::write(current, format!("{newest}\n")).map_err(io)?;
-    }
-
-    manifest::prepare(shadow.path(), synced::read_mark(path, synced::MANIFEST)).map_err(
-        |error| match error {
-            WalError::Damage(damage) => {
-                OpenError::Damaged { path: path.to_owned(), source: Damage::Manifest(damage) }
-            }
-            WalError::Io(error) => io(error),
-        },
-    )?;
-
-    let cut =
-        wal::truncate_at_damage(shadow.path(), synced::read_mark(path, synced::WAL)).map_err(io)?;
-    if let Some(cut) = cut {
-        losses.push(format!(
-            "its write-ahead log {:06}.log is damaged from byte {}",
-            cut.log, cut.offset
-        ));
-    }
-
-    Ok(shadow)
-}
-
-fn fill_shadow(shadow: &Path, store: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(fs::canonicalize(store)?)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        let target = shadow.join(entry.file_name());
-        let name = name.to_string_lossy();
-        if name.ends_with(".sst") || name.ends_with(".blob") {
-            symlink(entry.path(), target)?;
-        } else if name.ends_with(".log") || name.starts_with("MANIFEST-") || name == "CURRENT" {
-            // Not `fs::copy`, which would preserve read-only permissions.
-            io::copy(&mut File::open(entry.path())?, &mut File::create(target)?)?;
-        }
-    }
-    Ok(())
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Strictness {
-    AsNode,
-    /// Replays the WAL up to the first damage. A damaged or missing table file fails only the reads
-    /// of that file.
-    UpToDamage,
-}
-
-fn open_engine(shadow: &Path, strictness: Strictness) -> Result<DB, rocksdb::Error> {
-    // Small limits, because many directories may be open at the same time.
-    let settings = StorageSettings {
-        block_cache_bytes: 8 << 20,
-        memtable_bytes: 64 << 20,
-        open_files_max: 64,
-        ..StorageSettings::default()
-    };
-    let mut options = options::database(&settings, false)?;
-    if strictness == Strictness::UpToDamage {
-        options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-        options.set_track_and_verify_wals_in_manifest(false);
-        options.set_paranoid_checks(false);
-    }
-    DB::open_cf_descriptors(&options, shadow, options::families(&settings, false, Level::INITIAL)?)
-}
-
-/// Replaces shadow directory paths in a message with the path of the original store.
-#[must_use]
-pub fn with_original_paths(text: &str, directory: &Path) -> String {
-    let shadow = std::env::temp_dir().join(SHADOW_PREFIX);
-    let mut parts =
-        text.split(&*shadow.to_string_lossy()).map(str::to_owned).collect::<Vec<_>>().into_iter();
-    let first = parts.next().unwrap_or_default();
-    let store = directory.join(STORE);
-    parts.fold(first, |text, part| {
-        format!("{text}{}{}", store.display(), part.get(SHADOW_RANDOM_BYTES..).unwrap_or_default())
-    })
 }

@@ -28,12 +28,12 @@ use thiserror::Error;
 
 /// Layout of RocksDB's log (`log_format.h`): blocks of 32 KiB; a record is a masked crc32c (4) over
 /// type and payload, length (2), type (1), payload, and does not cross blocks.
-const BLOCK_BYTES: usize = 32 << 10;
-const HEADER_BYTES: usize = 7;
+pub(super) const BLOCK_BYTES: usize = 32 << 10;
+pub(super) const HEADER_BYTES: usize = 7;
 
 /// Record types. `TYPE_FULL..=TYPE_LAST` are the data records of a log that is not recycled.
-const TYPE_FULL: u8 = 1;
-const TYPE_LAST: u8 = 4;
+pub(super) const TYPE_FULL: u8 = 1;
+pub(super) const TYPE_LAST: u8 = 4;
 const TYPES_RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
 const TYPES_OTHER: [u8; 3] = [9, 10, TYPE_PREDECESSOR];
 /// The first record of a WAL file: the number (8) and length (8) of the previous file, and its last
@@ -89,47 +89,6 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
         File::open(&file)?.sync_data()?;
     }
     Ok(remove_empty(store)?)
-}
-
-/// Like [`prepare`], but truncates the WAL at the first damage and returns that position. Use it
-/// only on a copy of a store.
-pub(super) fn truncate_at_damage(
-    store: &Path,
-    mut synced: Option<Position>,
-) -> io::Result<Option<Position>> {
-    let mut first: Option<Position> = None;
-    loop {
-        let WalDamage { file, offset } = match prepare(store, synced.take()) {
-            Ok(()) => return Ok(first),
-            Err(WalError::Io(error)) => return Err(error),
-            Err(WalError::Damage(damage)) => damage,
-        };
-        let log = file.file_stem().and_then(|number| number.to_str()?.parse().ok());
-        let at = Position { log: log.ok_or(io::ErrorKind::InvalidFilename)?, offset };
-        if first.replace(at).is_some_and(|before| before <= at) {
-            return Err(io::Error::other(WalDamage { file, offset }));
-        }
-        truncate_at(store, at)?;
-    }
-}
-
-/// Truncates the WAL at its first gap: a record that is not intact, or writes that are missing
-/// according to the next file. Without paranoid checks, RocksDB would skip the gap and replay what
-/// follows. Use it only on a copy of a store.
-pub(super) fn truncate_at_gap(store: &Path) -> io::Result<()> {
-    let mut previous: Option<Position> = None;
-    for (log, path) in logs(store)? {
-        if let (Some(end), Some(expected)) = (previous, predecessor(&path)?)
-            && end < expected
-        {
-            return truncate_at(store, end);
-        }
-        if let Some((offset, _)) = first_flaw(File::open(&path)?, 0)? {
-            return truncate_at(store, Position { log, offset });
-        }
-        previous = Some(Position { log, offset: fs::metadata(&path)?.len() });
-    }
-    Ok(())
 }
 
 /// Returns the current end of the last write.
@@ -197,7 +156,7 @@ pub(super) fn path(store: &Path, log: u64) -> PathBuf {
 }
 
 /// Lists the WAL files with their numbers, oldest first.
-fn logs(store: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+pub(super) fn logs(store: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut logs = Vec::new();
     for entry in fs::read_dir(store)? {
         let entry = entry?;
@@ -281,7 +240,7 @@ pub(super) fn first_flaw(mut file: File, from: u64) -> io::Result<Option<(u64, F
 }
 
 /// Returns the end of the previous WAL file, as recorded in this file's first record.
-fn predecessor(path: &Path) -> io::Result<Option<Position>> {
+pub(super) fn predecessor(path: &Path) -> io::Result<Option<Position>> {
     let mut first = Vec::new();
     File::open(path)?.take(SECTOR_BYTES as u64).read_to_end(&mut first)?;
     if !is_intact(&first) || first[HEADER_BYTES - 1] != TYPE_PREDECESSOR {
@@ -406,13 +365,13 @@ pub(super) fn records(log: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Parses the length and type from a record header.
-fn header(bytes: &[u8]) -> Option<(usize, u8)> {
+pub(super) fn header(bytes: &[u8]) -> Option<(usize, u8)> {
     let header = bytes.first_chunk::<HEADER_BYTES>()?;
     Some((usize::from(u16::from_le_bytes([header[4], header[5]])), header[6]))
 }
 
 /// Returns whether `bytes` starts with a record that has a valid checksum.
-fn is_intact(bytes: &[u8]) -> bool {
+pub(super) fn is_intact(bytes: &[u8]) -> bool {
     let Some((length, kind)) = header(bytes) else { return false };
     let known = (TYPE_FULL..=TYPE_LAST).contains(&kind) || TYPES_OTHER.contains(&kind);
     let Some(covered) = bytes.get(HEADER_BYTES - 1..HEADER_BYTES + length) else { return false };

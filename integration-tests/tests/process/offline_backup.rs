@@ -1,5 +1,7 @@
 //! `kvnode backup` creates a restorable backup from the data directories of stopped nodes.
 
+mod merge;
+
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -197,11 +199,14 @@ async fn a_directory_is_read_without_its_small_files_and_without_its_log() -> an
             fs::remove_file(path)?;
         }
     }
-    let created = backup(&directories(&cluster), &[])?;
+    // Nothing tells that the lost WAL had no writes.
+    let (_, rejected) = backup(&directories(&cluster), &[])?;
+    ensure!(rejected.status.code() == Some(19), "{rejected:?}");
+
+    let created = backup(&directories(&cluster), &["--partial".as_ref()])?;
     let message = stderr(&created.1);
     ensure!(message.contains("FORMAT") && message.contains("CURRENT"), "{message}");
-    // The WAL file is named only if the node had marked it before the kill.
-    ensure!(message.contains(".log") || message.contains("no WAL files"), "{message}");
+    ensure!(message.contains(".log"), "{message}");
     check_restores(&created, "v", KEYS).await?;
     cluster.finish()
 }

@@ -1,7 +1,7 @@
 //! `kvnode backup`: writes an ordinary backup from the data directories of stopped nodes.
 //!
-//! Every partition is read twice. The first pass finds the most advanced readable replica, so that
-//! missing partitions are known before anything is written. The second pass resolves the
+//! Every partition is read twice. The first pass merges its logs and finds a readable replica, so
+//! that missing partitions are known before anything is written. The second pass resolves the
 //! partition's intents and writes its records.
 
 use std::collections::BTreeMap;
@@ -22,7 +22,8 @@ use crate::runtime::clock;
 /// Write a backup from the data directories of stopped nodes
 ///
 /// The directories are not changed, and may be of any version of ringkv. Each partition is taken
-/// from its most advanced replica. Restore the result with `kvctl restore`.
+/// from its most advanced replica, and damage is filled from the other directories. Restore the
+/// result with `kvctl restore`.
 #[derive(Debug, Parser)]
 #[command(name = "kvnode backup", bin_name = "kvnode backup")]
 pub(super) struct Args {
@@ -46,19 +47,30 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<(), Error> {
     let write_error = |error| Error::Write(args.to.clone(), error);
     let target = Target::check(&args.to, args.key_file.as_deref(), &args.directories)?;
-    let stores = open(&args.directories)?;
+    let (stores, left_out) = open(&args.directories)?;
     let history = History::choose(&stores, args.history_of.as_deref())?;
-    let choices: Vec<_> =
-        history.cluster.bits.partitions().map(|it| (it, history.replica_of(it))).collect();
+    let choices: Vec<_> = history
+        .cluster
+        .bits
+        .partitions()
+        .map(|it| (it, history.replica_of(it, left_out)))
+        .collect();
 
     let mut manifest = Manifest::new(history.cluster.id.to_string(), clock::wall_ms());
-    let is_intact = |choice: &Option<Choice<'_>>| choice.as_ref().is_some_and(|it| it.is_readable);
+    let is_intact = |choice: &Option<Choice<'_>>| choice.as_ref().is_some_and(Choice::is_complete);
     manifest.missing_partitions =
         choices.iter().filter(|(_, it)| !is_intact(it)).map(|(it, _)| it.get()).collect();
     let missing = list(&manifest.missing_partitions);
     let is_partial = !manifest.missing_partitions.is_empty();
     if choices.iter().all(|(_, choice)| choice.is_none()) {
         return Err(Error::NoData);
+    }
+
+    let has_gap = |choice: &Option<Choice<'_>>| choice.as_ref().is_some_and(|it| it.has_gap);
+    let gaps: Vec<u32> =
+        choices.iter().filter(|(_, it)| has_gap(it)).map(|(it, _)| it.get()).collect();
+    if !gaps.is_empty() {
+        warn(&format!("damage has left a gap that no directory fills in {}", list(&gaps)));
     }
     if is_partial && !args.partial {
         return Err(Error::Missing(missing));
@@ -83,7 +95,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
 
     let mut writer = Writer::create(target).map_err(write_error)?;
     while let Some((partition, choice)) = remaining.pop_first() {
-        let Choice { mut replay, may_be_old, is_readable } = choice;
+        let Choice { mut replay, may_be_old, is_readable, .. } = choice;
         // A transaction's home is its highest partition, so it is among those that remain.
         is_whole &= intents::resolve(&mut replay, &remaining);
         let emit = |item: Item| {
@@ -150,8 +162,9 @@ fn warn_of_gaps(manifest: &Manifest) {
 }
 
 /// Opens the directories. A corrupt directory is skipped, because other directories may have its
-/// partitions.
-fn open(directories: &[PathBuf]) -> Result<Vec<StoppedStore>, Error> {
+/// partitions. Also returns the number of corrupt directories.
+fn open(directories: &[PathBuf]) -> Result<(Vec<StoppedStore>, usize), Error> {
+    let mut left_out = 0;
     let mut stores: Vec<StoppedStore> = Vec::new();
     for directory in directories {
         match StoppedStore::probe(directory) {
@@ -161,15 +174,21 @@ fn open(directories: &[PathBuf]) -> Result<Vec<StoppedStore>, Error> {
                     "{} is left out, because it has no file db/MANIFEST-*",
                     directory.display()
                 ));
+                left_out += 1;
                 continue;
             }
             (true, true) => {}
         }
 
         match StoppedStore::open(directory) {
-            Ok(store) if store.cluster.is_none() => {
-                warn(&format!("{} belongs to no cluster", directory.display()))
-            }
+            Ok(store) if store.cluster.is_none() => match store.losses.last() {
+                Some(loss) => {
+                    let path = directory.display();
+                    warn(&format!("{path} is left out, because it names no cluster: {loss}"));
+                    left_out += 1;
+                }
+                None => warn(&format!("{} belongs to no cluster", directory.display())),
+            },
             Ok(store) => {
                 for loss in &store.losses {
                     warn(&format!("{} may lack writes: {loss}", directory.display()));
@@ -182,12 +201,13 @@ fn open(directories: &[PathBuf]) -> Result<Vec<StoppedStore>, Error> {
                     directory.display(),
                     with_original_paths(&chain(&source), directory)
                 ));
+                left_out += 1;
             }
             Err(error) => return Err(Error::Open(error)),
         }
     }
 
-    Ok(stores)
+    Ok((stores, left_out))
 }
 
 fn list(numbers: &[u32]) -> String {

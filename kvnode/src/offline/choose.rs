@@ -1,16 +1,17 @@
 //! Chooses a history among the directories, and a replica for each partition.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::{fmt, fs, ptr};
 
 use kvapi::moment::utc;
+use kvcore::LogIndex;
 use kvcore::cluster::{Recovery, history_of, is_part_of};
 use kvcore::log_summary::differ_at;
 use placement::PartitionId;
-use storage::{StoppedCluster, StoppedStore};
+use storage::{RowsState, StoppedCluster, StoppedStore};
 
+use super::merge::{End, MergedLog};
 use super::replay::Replay;
 use super::{Error, warn};
 
@@ -51,9 +52,16 @@ pub(super) struct Choice<'a> {
     pub may_be_old: bool,
     /// Whether all of its records can be read.
     pub is_readable: bool,
+    /// Whether damage has hidden writes that no directory supplies.
+    pub has_gap: bool,
 }
 
 impl Choice<'_> {
+    /// Whether the partition can be backed up without `--partial`.
+    pub fn is_complete(&self) -> bool {
+        self.is_readable && !self.has_gap
+    }
+
     /// Whether the replica is known to have every write that the partition has committed.
     pub fn is_current(&self) -> bool {
         self.is_readable && !self.may_be_old && !self.replay.record.is_set_aside
@@ -169,69 +177,87 @@ impl<'a> History<'a> {
         })
     }
 
-    /// Returns the most advanced replica that is fully readable, or else the most advanced replica.
-    pub fn replica_of(&self, partition: PartitionId) -> Option<Choice<'a>> {
-        let replays = self.holders(partition).filter_map(|store| Replay::of(store, partition));
-        let mut replays: Vec<_> =
-            replays.filter(|it| it.surviving_replica().rank().is_some()).collect();
-        replays
-            .sort_by_key(|replay| Reverse((replay.surviving_replica().rank(), replay.is_intact)));
+    /// Returns a replica with the merged log applied. `left_out` is the number of directories that
+    /// were too damaged to tell which replicas they have.
+    pub fn replica_of(&self, partition: PartitionId, left_out: usize) -> Option<Choice<'a>> {
+        let log = MergedLog::of(self.holders(partition), partition, left_out)?;
+        let (mut replay, is_readable) = best_replay(&log);
 
-        // A replica with a corrupt log may claim entries whose writes it has lost. Prefer intact
-        // replicas if they form a majority.
-        let best_intact = replays.iter().find(|replay| replay.is_intact);
-        if best_intact.is_some_and(|replay| has_majority(replay, replays.iter())) {
-            replays.sort_by_key(|replay| !replay.is_intact);
+        let is_at_end = log.is_reached_by(&replay);
+        let has_gap = match log.end {
+            End::Certain | End::Unproven => !is_at_end,
+            End::Lost => true,
+            End::OfMinority => replay.rows == RowsState::Incomplete,
+        };
+        if has_gap && !is_at_end {
+            replay.add_later_rows(&log.holders);
         }
 
-        let mut unreadable = Vec::new();
-        while !replays.is_empty() {
-            let replay = replays.remove(0);
-            match replay.items(|_| Ok(())).expect("nothing is written") {
-                Ok(()) => {
-                    let is_best = unreadable.iter().all(|it: &Replay<'_>| it.last == replay.last);
-                    let may_be_old =
-                        !is_best || !has_majority(&replay, replays.iter().chain(&unreadable));
-                    return Some(Choice { replay, may_be_old, is_readable: true });
-                }
-                Err(damage) => {
-                    warn(&format!(
-                        "partition {partition} in {} is damaged {damage}",
-                        replay.store.path.display()
-                    ));
-                    unreadable.push(replay);
-                }
+        let may_be_old = log.end != End::Certain || !is_at_end || !is_readable;
+        Some(Choice { replay, may_be_old, is_readable, has_gap })
+    }
+}
+
+/// Returns the best replay, and whether it is fully readable. A replay that reaches the end of the
+/// log is best, even if it takes its rows from several replicas.
+fn best_replay<'a>(log: &MergedLog<'a>) -> (Replay<'a>, bool) {
+    let mut behind = Vec::new();
+    let mut unreadable = Vec::new();
+    for holder in &log.holders {
+        let replay = Replay::of(holder, log.entries_for(holder));
+        match replay.check() {
+            Ok(()) if log.is_reached_by(&replay) => return (replay, true),
+            Ok(()) => behind.push(replay),
+            Err(damage) => {
+                let path = replay.store.path.display();
+                warn(&format!("partition {} in {path} is damaged {damage}", replay.partition));
+                unreadable.push(replay);
             }
         }
-
-        let replay = unreadable.into_iter().next()?;
-        Some(Choice { replay, may_be_old: true, is_readable: false })
     }
+
+    let mut at_end: Vec<_> = unreadable.extract_if(.., |it| log.is_reached_by(it)).collect();
+    at_end.sort_by_cached_key(|replay| replay.check_transactions().is_err());
+    if !at_end.is_empty() {
+        let mut combined = at_end.remove(0);
+        combined.spares = at_end;
+        if !combined.spares.is_empty() && combined.check().is_ok() {
+            return (combined, true);
+        }
+        unreadable.insert(0, combined);
+    }
+
+    let is_readable = !behind.is_empty();
+    let candidates = if is_readable { behind } else { unreadable };
+    let best = candidates.into_iter().min_by_key(|replay| {
+        let doubt = match replay.rows {
+            RowsState::AtBase | RowsState::AtLeastBase => 0,
+            RowsState::AtUnknownIndex => 1,
+            RowsState::Incomplete => 2,
+        };
+        (doubt, Reverse(replay.last.index))
+    });
+    (best.expect("a merged log has a holder"), is_readable)
 }
 
 /// Whether the replicas in two directories have applied different writes, as after a restore from
 /// disk snapshots.
 fn have_diverged(one: &StoppedStore, other: &StoppedStore, partition: PartitionId) -> bool {
+    let index = comparable_index(one, partition).min(comparable_index(other, partition));
     let replicas = one.replicas.get(&partition).zip(other.replicas.get(&partition));
-    replicas.is_some_and(|((one, one_progress), (other, other_progress))| {
-        let applied = one_progress.applied.index.min(other_progress.applied.index);
-        applied.get() > 0
+    replicas.is_some_and(|((one, _), (other, _))| {
+        index.get() > 0
             && (one.is_set_aside != other.is_set_aside
-                || differ_at(&one.term_ranges, &other.term_ranges, applied))
+                || differ_at(&one.term_ranges, &other.term_ranges, index))
     })
 }
 
-/// Whether a majority of the voters still have every entry that they acknowledged. If so, the most
-/// advanced log has every committed write.
-fn has_majority<'a, 'b: 'a>(
-    best: &'a Replay<'b>,
-    others: impl Iterator<Item = &'a Replay<'b>>,
-) -> bool {
-    let intact: BTreeSet<_> =
-        others.chain([best]).filter(|it| it.is_intact).map(|it| it.record.replica).collect();
-    let configuration = &best.record.configuration;
-    [&configuration.voters, &configuration.voters_outgoing].into_iter().all(|voters| {
-        voters.is_empty()
-            || 2 * voters.iter().filter(|it| intact.contains(it)).count() > voters.len()
-    })
+/// Returns the last applied index that a replica's term ranges describe. A damaged WAL may have
+/// lost the record with the newest range.
+fn comparable_index(store: &StoppedStore, partition: PartitionId) -> LogIndex {
+    let Some((record, progress)) = store.replicas.get(&partition) else { return LogIndex(0) };
+    match record.term_ranges.last() {
+        Some(last) if store.salvage.is_some() && last.term < progress.applied.term => last.first,
+        Some(_) | None => progress.applied.index,
+    }
 }

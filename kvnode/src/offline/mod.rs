@@ -2,7 +2,9 @@
 
 mod backup;
 mod choose;
+mod holder;
 mod intents;
+mod merge;
 mod new_cluster_id;
 mod replay;
 mod target;

@@ -1,21 +1,24 @@
-//! A stopped replica with its whole log applied in memory, as a recovery would apply it.
+//! A stopped replica with a log applied in memory, as a recovery would apply it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::io;
 use std::ops::ControlFlow;
 
 use backup_format::{Content, Item};
 use bytes::Bytes;
-use kvcore::cluster::SurvivingReplica;
 use kvcore::partition::transaction::{Intent, TransactionId};
-use kvcore::partition::{self, Command, EntryPayload, PartitionState, Record, RecordHead, Records};
+use kvcore::partition::{
+    self, Command, EntryPayload, PartitionState, Record, RecordHead, Records, RowKind,
+};
 use kvcore::storage::ReplicaRecord;
-use kvcore::{Generation, LogIndex, LogPosition, Term, codec};
+use kvcore::{LogIndex, LogPosition, Term, codec};
 use placement::PartitionId;
 use raft::eraftpb::{Entry, EntryType};
 use serde::de::DeserializeOwned;
-use storage::StoppedStore;
+use storage::{LaterRow, RowsState, StoppedStore};
 
+use super::holder::Holder;
 use super::warn;
 
 /// Rows changed by the log. `None` marks a deleted row.
@@ -27,57 +30,104 @@ pub(super) struct Replay<'a> {
     pub state: PartitionState,
     /// The last entry that the replay has applied.
     pub last: LogPosition,
-    /// Whether the replica has every entry that it acknowledged.
-    pub is_intact: bool,
     pub partition: PartitionId,
+    /// How the stored rows relate to the position at which the replay began.
+    pub rows: RowsState,
+    /// Replays of other replicas with the same `last`. They supply the rows that are unreadable here.
+    pub spares: Vec<Replay<'a>>,
     records: Changes,
     system: Changes,
 }
 
+/// Where and why a scan of the stored records has stopped.
+struct Unreadable {
+    /// The last key that was read; empty if there is none.
+    after: Vec<u8>,
+    reason: String,
+}
+
 impl<'a> Replay<'a> {
-    /// Replays the store's replica of `partition`, if there is one. The replay stops before the
-    /// first entry that fails.
-    pub fn of(store: &'a StoppedStore, partition: PartitionId) -> Option<Self> {
-        let (record, progress) = store.replicas.get(&partition)?;
-        let (mut entries, error) = store.entries_after(partition, progress.applied.index);
-        let mut damage = error.map(|error| store.describe(&error));
+    /// Applies the entries that follow a replica's base. The replay stops before the first entry
+    /// that fails.
+    pub fn of(holder: &Holder<'a>, mut entries: Vec<Entry>) -> Self {
         loop {
-            let (records, system) = Default::default();
-            let is_intact = damage.is_none() && store.losses.is_empty();
-            let state = progress.state;
-            let last = progress.applied;
-            let mut replay =
-                Self { store, record, state, last, is_intact, partition, records, system };
+            let mut replay = Self {
+                store: holder.store,
+                record: holder.record,
+                state: holder.base.state,
+                last: holder.base.applied,
+                partition: holder.partition,
+                rows: holder.rows,
+                spares: Vec::new(),
+                records: Changes::new(),
+                system: Changes::new(),
+            };
             let failed =
                 entries.iter().enumerate().find_map(|(at, it)| Some((at, replay.apply(it).err()?)));
+            let Some((at, error)) = failed else { return replay };
+
             // A failed entry may be partially applied, so the replay starts over without it.
-            if let Some((at, error)) = failed {
-                entries.truncate(at);
-                damage = Some(error);
-                continue;
-            }
-            if let Some(damage) = damage {
-                let path = store.path.display();
-                let last = replay.last.index;
-                warn(&format!(
-                    "partition {partition} in {path} lacks the writes after log entry {last}: {damage}"
-                ));
-            }
-            return Some(replay);
+            holder.warn_of_lost_writes(LogIndex(entries[at].index - 1), &error);
+            entries.truncate(at);
         }
     }
 
-    pub fn surviving_replica(&self) -> SurvivingReplica {
-        let replica = self.record.replica;
-        let last = self.last;
-        let applied = self.store.replicas[&self.partition].1.applied.index;
-        SurvivingReplica {
-            is_set_aside: self.record.is_set_aside,
-            replica,
-            applied,
-            last,
-            is_voter: self.record.configuration.is_voter(replica),
+    /// Adds the rows that the holders wrote after a gap in the log, each with its newest value. The
+    /// result is no longer the partition's state at one index.
+    pub fn add_later_rows(&mut self, holders: &[Holder<'_>]) {
+        let mut applied_at = BTreeMap::new();
+        for holder in holders {
+            // If the rows' index is uncertain, their own WAL is still known to be newer.
+            let is_own = std::ptr::eq(holder.store, self.store);
+            let read = holder.store.later_rows(self.partition, |later| {
+                let LaterRow { generation, key, applied, row } = later;
+                let is_system = generation != generation.without_system();
+                let is_newer = applied > self.last.index
+                    || (is_own
+                        && self.rows != RowsState::AtBase
+                        && generation.without_system() == self.record.generation);
+                if !is_newer {
+                    return;
+                }
+
+                let key = Bytes::copy_from_slice(key);
+                let newest = applied_at.entry((is_system, key.clone())).or_insert(applied);
+                if applied >= *newest {
+                    *newest = applied;
+                    let changes = if is_system { &mut self.system } else { &mut self.records };
+                    changes.insert(key, row.map(Bytes::copy_from_slice));
+                }
+            });
+            if let Err(error) = read {
+                holder.warn_of_lost_writes(self.last.index, &holder.store.describe(&error));
+            }
         }
+
+        // The state must cover the versions of the new records.
+        let newest = holders.iter().map(|it| it.progress).max_by_key(|it| it.applied.index);
+        if let Some(newest) = newest.filter(|it| it.applied.index > self.last.index) {
+            self.state = newest.state;
+        }
+    }
+
+    /// Checks that all records and unfinished transactions can be read. The error says what cannot.
+    pub fn check(&self) -> Result<(), String> {
+        self.items(|_| Ok(())).expect("nothing is written")?;
+        self.check_transactions()
+    }
+
+    /// Like [`Replay::check`], but only for the intents and decisions, and without the spares.
+    pub fn check_transactions(&self) -> Result<(), String> {
+        if self.state.transactions.intents == 0 && self.state.transactions.decisions == 0 {
+            return Ok(());
+        }
+        // Decisions sort after intents.
+        let generation = self.record.generation.system();
+        let read = self.store.rows(self.partition, generation, &Intent::PREFIX, |_, _| {
+            ControlFlow::<Infallible>::Continue(())
+        });
+        let describe = |error| format!("in its transactions: {}", self.store.describe(&error));
+        read.map(drop).map_err(describe)
     }
 
     /// Calls `emit` for every live record. The outer error comes from `emit`. The inner error names
@@ -87,10 +137,41 @@ impl<'a> Replay<'a> {
         mut emit: impl FnMut(Item) -> io::Result<()>,
     ) -> io::Result<Result<(), String>> {
         self.changed_items(&mut emit)?;
-        let mut last = Vec::new();
-        let read = self.store.rows(self.partition, self.record.generation, |key, row| {
-            match self.stored_item(key, Bytes::copy_from_slice(row)).map(|item| item.map(&mut emit))
-            {
+
+        // The sources take turns, until none of them gets any further.
+        let mut after = Vec::new();
+        let mut failures = 0;
+        for source in [self].into_iter().chain(&self.spares).cycle() {
+            let Err(unreadable) = self.items_from(source, &after, &mut emit)? else { break };
+            if unreadable.after != after {
+                failures = 0;
+            }
+            failures += 1;
+            after = unreadable.after;
+            if failures > self.spares.len() {
+                return Ok(Err(format!("{}: {}", describe_position(&after), unreadable.reason)));
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    /// Emits the records of `source` after the key `after`, as far as they can be read. Skips the
+    /// keys that this replay has changed.
+    fn items_from(
+        &self,
+        source: &Self,
+        after: &[u8],
+        emit: &mut impl FnMut(Item) -> io::Result<()>,
+    ) -> io::Result<Result<(), Unreadable>> {
+        let from = [after, &[0]].concat();
+        let mut last = after.to_vec();
+        let generation = source.record.generation;
+        let read = source.store.rows(self.partition, generation, &from, |key, row| {
+            let item = match source.records.contains_key(key) {
+                true => Ok(None),
+                false => self.stored_item(key, Bytes::copy_from_slice(row)),
+            };
+            match item.map(|item| item.map(&mut *emit)) {
                 Ok(None | Some(Ok(()))) => key.clone_into(&mut last),
                 Ok(Some(Err(error))) => return ControlFlow::Break(Err(error)),
                 Err(reason) => return ControlFlow::Break(Ok(reason)),
@@ -98,11 +179,18 @@ impl<'a> Replay<'a> {
             ControlFlow::Continue(())
         });
         let reason = match read {
-            Ok(ControlFlow::Continue(())) => return Ok(Ok(())),
-            Ok(ControlFlow::Break(reason)) => reason?,
-            Err(error) => self.store.describe(&error),
+            Ok(ControlFlow::Continue(())) => None,
+            Ok(ControlFlow::Break(reason)) => Some(reason?),
+            Err(error) => Some(source.store.describe(&error)),
         };
-        Ok(Err(format!("{}: {reason}", describe_position(&last))))
+
+        let changed = source.records.range(Bytes::from(from)..);
+        for (key, row) in changed.take_while(|(key, _)| reason.is_none() || key[..] <= last[..]) {
+            let Some(row) = row.clone() else { continue };
+            let item = self.stored_item(key, row).map_err(io::Error::other)?;
+            item.map_or(Ok(()), &mut *emit)?;
+        }
+        Ok(reason.map_or(Ok(()), |reason| Err(Unreadable { after: last, reason })))
     }
 
     /// Calls `emit` for every readable live record, with one lookup per key, and warns about the
@@ -114,7 +202,7 @@ impl<'a> Replay<'a> {
         let mut last = Vec::new();
         let is_complete = self.store.keys(partition, generation, |key| {
             key.clone_into(&mut last);
-            let row = self.store.row(partition, generation, key).ok().flatten();
+            let row = self.row(RowKind::Record, key).ok().flatten();
             let item = row.and_then(|row| self.stored_item(key, row).ok());
             if item.is_none() && !self.records.contains_key(key) {
                 warn(&format!(
@@ -145,7 +233,7 @@ impl<'a> Replay<'a> {
         let generation = self.record.generation.system();
         let Ok(_) = self.store.keys(self.partition, generation, |row| {
             ids.extend(id_of(row).filter(|_| !self.system.contains_key(row)));
-            Ok::<_, std::convert::Infallible>(())
+            Ok::<_, Infallible>(())
         });
         let logged = self.system.iter().filter(|(_, value)| value.is_some());
         ids.extend(logged.filter_map(|(row, _)| id_of(row)));
@@ -160,11 +248,13 @@ impl<'a> Replay<'a> {
         applied.map(drop)
     }
 
-    fn changed_items(&self, emit: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
-        let item = |(key, row): (&Bytes, &Option<Bytes>)| {
-            self.item(key, row.clone()?).expect("it was encoded here")
-        };
-        self.records.iter().filter_map(item).try_for_each(emit)
+    fn changed_items(&self, mut emit: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
+        for (key, row) in &self.records {
+            let Some(row) = row.clone() else { continue };
+            let item = self.item(key, row).map_err(io::Error::other)?;
+            item.map_or(Ok(()), &mut emit)?;
+        }
+        Ok(())
     }
 
     /// Like [`Replay::item`], but also returns `None` if the log has replaced the row.
@@ -197,19 +287,19 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    fn row(
-        &self,
-        changes: &Changes,
-        generation: Generation,
-        key: &[u8],
-    ) -> Result<Option<Bytes>, String> {
-        match changes.get(key) {
-            Some(row) => Ok(row.clone()),
-            None => self
-                .store
-                .row(self.partition, generation, key)
-                .map_err(|error| self.store.describe(&error)),
+    fn row(&self, kind: RowKind, key: &[u8]) -> Result<Option<Bytes>, String> {
+        let changes = match kind {
+            RowKind::Record => &self.records,
+            RowKind::System => &self.system,
+        };
+        if let Some(row) = changes.get(key) {
+            return Ok(row.clone());
         }
+
+        self.store.row(self.partition, self.record.generation.of(kind), key).or_else(|error| {
+            let spare = self.spares.iter().find_map(|spare| spare.row(kind, key).ok());
+            spare.ok_or_else(|| self.store.describe(&error))
+        })
     }
 }
 
@@ -230,7 +320,7 @@ impl Records for Replay<'_> {
     }
 
     fn record(&self, key: &[u8]) -> Result<Option<Record>, String> {
-        let row = self.row(&self.records, self.record.generation, key)?;
+        let row = self.row(RowKind::Record, key)?;
         row.map(Record::decode).transpose().map_err(|error| error.to_string())
     }
 
@@ -243,7 +333,7 @@ impl Records for Replay<'_> {
     }
 
     fn system<T: DeserializeOwned>(&self, row: &[u8]) -> Result<Option<T>, String> {
-        let row = self.row(&self.system, self.record.generation.system(), row)?;
+        let row = self.row(RowKind::System, row)?;
         row.as_ref().map(codec::decode_shared).transpose().map_err(|error| error.to_string())
     }
 

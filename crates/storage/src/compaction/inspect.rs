@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::ffi::c_void;
 
 use librocksdb_sys as ffi;
-use rocksdb::{AsColumnFamilyRef, AsRawPtr};
+use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, DB};
 
 use crate::database::Database;
 use crate::keys::Family;
@@ -69,6 +69,18 @@ pub(crate) fn visit_versions(
     database: &Database,
     from: &[u8],
     deleted_ranges: DeletedRanges,
+    visit: Visitor<'_>,
+) -> bool {
+    let data = database.family(Family::Data);
+    visit_family_versions(&database.inner.db, data, from, deleted_ranges, visit)
+}
+
+/// Like [`visit_versions`], for any column family of `db`.
+pub(crate) fn visit_family_versions(
+    db: &DB,
+    family: &ColumnFamily,
+    from: &[u8],
+    deleted_ranges: DeletedRanges,
     mut visit: Visitor<'_>,
 ) -> bool {
     unsafe extern "C" fn call(state: *mut c_void, raw: *const RawVersion) -> bool {
@@ -94,8 +106,8 @@ pub(crate) fn visit_versions(
     // visitor outlives the call.
     unsafe {
         ringkv_visit_versions(
-            database.inner.db.as_raw_ptr(),
-            database.family(Family::Data).inner(),
+            db.as_raw_ptr(),
+            family.inner(),
             from.as_ptr(),
             from.len(),
             deleted_ranges == DeletedRanges::Visit,

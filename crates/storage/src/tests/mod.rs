@@ -12,6 +12,7 @@ mod memtable;
 mod reads;
 mod restart;
 mod resume;
+mod salvage;
 mod snapshots;
 mod space;
 pub(crate) mod support;

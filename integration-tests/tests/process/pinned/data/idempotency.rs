@@ -38,7 +38,7 @@ fn system_rows(store: &StoppedStore) -> anyhow::Result<Vec<Vec<u8>>> {
     let mut keys = Vec::new();
     for (partition, (record, _)) in &store.replicas {
         let ControlFlow::Continue(()) =
-            store.rows(*partition, record.generation.system(), |key, _| {
+            store.rows(*partition, record.generation.system(), &[], |key, _| {
                 keys.push(key.to_vec());
                 ControlFlow::<Infallible>::Continue(())
             })?;

@@ -7,7 +7,7 @@ use integration_tests::wait::wait_for;
 use integration_tests::wire::{Request, Wire};
 use kvcore::partition::{Action, Command, EntryPayload};
 use raft::eraftpb::EntryType;
-use storage::StoppedStore;
+use storage::{StoppedStore, WalScope};
 
 use super::{Fixture, Release, Versions, finish_join, send};
 use crate::clock::Clock;
@@ -53,8 +53,11 @@ pub(in crate::pinned) async fn check_missed_entries(release: Release) -> anyhow:
 fn missed_commands(ahead: &StoppedStore, behind: &StoppedStore) -> anyhow::Result<Vec<Command>> {
     let mut commands = Vec::new();
     for (partition, (_, progress)) in &behind.replicas {
-        let (entries, error) = ahead.entries_after(*partition, progress.applied.index);
-        ensure!(error.is_none(), "partition {partition} needs a snapshot: {error:?}");
+        let applied = progress.applied.index;
+        let mut entries = Vec::new();
+        ahead.entries_after(*partition, applied, WalScope::All, |entry| entries.push(entry))?;
+        let is_next = entries.first().is_none_or(|entry| entry.index == applied.next().get());
+        ensure!(is_next, "partition {partition} needs a snapshot");
 
         for entry in entries {
             if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
