@@ -29,6 +29,30 @@ mod tests {
         child.context("python3 is needed")
     }
 
+    #[test]
+    fn only_the_unreadable_range_of_one_file_fails() -> anyhow::Result<()> {
+        let shim = Shim::build()?;
+        let environment = shim.environment("reader")?;
+        let directory = tempfile::tempdir()?;
+        let path = directory.path().join("file");
+        let is_readable = |block: u64| -> anyhow::Result<bool> {
+            let mut dd = Command::new("dd");
+            dd.arg(format!("if={}", path.display())).arg(format!("skip={block}"));
+            dd.args(["bs=4", "count=1"]).envs(environment.clone());
+            Ok(dd.output()?.status.success())
+        };
+
+        std::fs::write(&path, "0123456789ab")?;
+        let file = std::fs::File::open(&path)?;
+        shim.make_unreadable("reader", &file, 4..8)?;
+        assert_eq!([is_readable(0)?, is_readable(1)?, is_readable(2)?], [true, false, true]);
+
+        std::fs::remove_file(&path)?;
+        std::fs::write(&path, "0123456789ab")?;
+        assert!(is_readable(1)?);
+        Ok(())
+    }
+
     #[tokio::test]
     async fn syncs_are_counted_and_held() -> anyhow::Result<()> {
         let shim = Shim::build()?;

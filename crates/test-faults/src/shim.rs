@@ -6,7 +6,8 @@
 //! shim intercepts only libc calls, not raw system calls.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +34,7 @@ const SYNC_DELAY_AT: u64 = 72;
 const COUNTS_AT: u64 = 80;
 const PORTS_AT: u64 = 112;
 const DIRECTORY_AT: u64 = 160;
+const UNREADABLE_AT: u64 = 4256;
 const CONTROL_VARIABLE: &str = "RINGKV_SYNC_CONTROL";
 
 /// The compiled library with the control files of the nodes that load it. Cheap to clone.
@@ -199,6 +201,22 @@ impl Shim {
         self.set(name, FAULT_AT, &fault.to_ne_bytes())?;
         self.set(name, PASSING_AT, &i64::from(after).to_ne_bytes())?;
         self.set(name, CALLS_AT, &(calls as u32).to_ne_bytes())
+    }
+
+    /// Makes a process's reads of a byte range of `file` fail with EIO, as on a bad sector.
+    /// Replaces the previous range.
+    ///
+    /// The error follows the inode: it survives a rename or an overwrite, and a new file of the
+    /// same name is readable. Keep `file` open, so that no new file reuses the inode.
+    pub fn make_unreadable(
+        &self,
+        name: &str,
+        file: &File,
+        range: Range<u64>,
+    ) -> anyhow::Result<()> {
+        let metadata = file.metadata()?;
+        let fields = [metadata.dev(), metadata.ino(), range.start, range.end].map(u64::to_ne_bytes);
+        self.set(name, UNREADABLE_AT, fields.as_flattened())
     }
 
     /// Cancels the fault of [`Shim::arm`], and returns whether it was triggered.

@@ -26,6 +26,8 @@
  * 112  u64  three loopback ports whose connections are redirected
  * 136  u64  the three ports that they are redirected to
  * 160       the directory whose files the fault strikes, ended by a zero
+ * 4256 u64  the device and the inode of a file with an unreadable range
+ * 4272 u64  the start and the end of that range; the end is 0 if there is none
  */
 #define _GNU_SOURCE
 #undef _FORTIFY_SOURCE
@@ -71,6 +73,7 @@ struct control {
     _Atomic uint64_t reads, core_reads, core_read_opens, core_write_opens;
     _Atomic uint64_t from_ports[REDIRECTS], to_ports[REDIRECTS];
     char directory[PATH_MAX];
+    _Atomic uint64_t unreadable_device, unreadable_inode, unreadable_start, unreadable_end;
 };
 
 static struct control *control;
@@ -269,7 +272,30 @@ int sync_file_range(int file, off64_t offset, off64_t bytes, unsigned int flags)
     return (int)syscall(SYS_sync_file_range, file, offset, bytes, flags);
 }
 
+static int has_unreadable_range(int file) {
+    if (control == NULL || control->unreadable_end == 0) return 0;
+    struct stat status;
+    if (fstat(file, &status) != 0) return 0;
+    return status.st_dev == control->unreadable_device && status.st_ino == control->unreadable_inode;
+}
+
+/*
+ * Shortens a read so that it ends before the unreadable range, as the kernel does before a bad
+ * sector. Returns 0 and sets errno if the read starts in the range.
+ */
+static int limit_to_readable(uint64_t offset, size_t *bytes) {
+    uint64_t start = control->unreadable_start;
+    if (offset >= control->unreadable_end || offset + *bytes <= start) return 1;
+    if (offset >= start) {
+        errno = EIO;
+        return 0;
+    }
+    *bytes = start - offset;
+    return 1;
+}
+
 ssize_t read(int file, void *to, size_t bytes) {
+    if (has_unreadable_range(file) && !limit_to_readable(lseek(file, 0, SEEK_CUR), &bytes)) return -1;
     return is_struck(READ, file) ? failed() : syscall(SYS_read, file, to, bytes);
 }
 
@@ -279,6 +305,7 @@ ssize_t pread64(int file, void *to, size_t bytes, off64_t offset) {
         if (is_core()) control->core_reads++;
     }
     if (control != NULL) delay(&control->read_delay_micros);
+    if (has_unreadable_range(file) && !limit_to_readable(offset, &bytes)) return -1;
     return is_struck(READ, file) ? failed() : syscall(SYS_pread64, file, to, bytes, offset);
 }
 
@@ -288,9 +315,14 @@ ssize_t pread(int file, void *to, size_t bytes, off_t offset) {
 
 /* RocksDB reads its logs with this, and libc does not call the read above. */
 size_t(fread_unlocked)(void *to, size_t size, size_t count, FILE *stream) {
-    if (!is_struck(READ, fileno(stream))) return fread(to, size, count, stream);
+    size_t bytes = size * count;
+    if (has_unreadable_range(fileno(stream)) && !limit_to_readable(ftello(stream), &bytes)) return 0;
+    if (is_struck(READ, fileno(stream))) bytes = 0;
+    if (bytes == size * count) return fread(to, size, count, stream);
+
+    size_t items = fread(to, size, bytes / size, stream);
     errno = EIO;
-    return 0;
+    return items;
 }
 
 /* Of a write that fails, one half arrives, unless there is no space for it. */
