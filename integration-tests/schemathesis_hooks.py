@@ -36,6 +36,7 @@ REFUSALS = [
     ("/v1/admin/recovery", "^stale-plan:|is not restarted empty"),
     ("/v1/admin/contents", "^not-leader:"),
     ("/v1/admin/scrub/repair", "no divergent replica is known"),
+    ("/v1/admin/scrub/unreadable", "has no keys that are known to be unreadable"),
     ("GET /v1/kv", "`Range` selects no byte"),
     # The header must agree with the parameters.
     ("/v1/kv", "`KV-TTL` header"),

@@ -2,10 +2,11 @@
 //! version.
 
 fn main() {
-    const SOURCES: [&str; 8] = [
+    const SOURCES: [&str; 9] = [
         "src/compaction/inspect.cc",
         "src/compaction/rate.cc",
         "src/compaction/tombstones.cc",
+        "src/internals.cc",
         "src/memtable.cc",
         "src/page/without_blobs.cc",
         "src/readahead.cc",

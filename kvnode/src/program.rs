@@ -27,7 +27,7 @@ use crate::frontend::state::Frontend;
 use crate::http::{App, AuditLog, HttpSecurity, HttpServer, serve};
 use crate::identity::admission::Fenced;
 use crate::node::service::NodeService;
-use crate::node::{Departure, Node, NodeConfig, StartError};
+use crate::node::{Departure, Node, NodeConfig, StartError, set_store_aside};
 use crate::observability::logging;
 use crate::observability::logging::FilterError;
 use crate::observability::metrics::{Metrics, UPKEEP_INTERVAL};
@@ -49,6 +49,13 @@ enum AfterStop {
     Exit,
     /// It executes its binary again, with the same process ID and arguments.
     Restart,
+}
+
+/// How a node gives up its store before it restarts with a new identity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reset {
+    Discard,
+    SetAside,
 }
 
 /// Why the node failed to start or to shut down cleanly.
@@ -265,9 +272,10 @@ async fn serve_until_stopped(
     let socket = bind(config.client_addr)?;
     let bound_address = socket.1.local_addr().unwrap_or(config.client_addr);
     let redis_socket = config.redis_addr.map(bind).transpose()?;
-    // Startup may take long, because the store waits while its disk is full.
+    let node_config = node_config(config, bound_address, credentials.clone(), hooks);
+    // Startup may take long, because the store waits while its disk is full, or while it is corrupt.
     let node = tokio::select! {
-        node = Node::start(node_config(config, bound_address, credentials.clone(), hooks)) => Arc::new(node?),
+        node = Node::start_or_replace(node_config.clone()) => Arc::new(node?),
         name = next_signal(&mut terminate, &mut interrupt) => {
             tracing::info!("stopping during startup: {name}");
             return Ok(AfterStop::Exit);
@@ -298,7 +306,7 @@ async fn serve_until_stopped(
     let upkeep = tokio::spawn(run_metrics_upkeep(metrics));
     log_started(&node, bound_address, redis_address);
 
-    let mut after_stop = AfterStop::Exit;
+    let mut reset = None;
     tokio::select! {
         name = next_signal(&mut terminate, &mut interrupt) => {
             tracing::info!("stopping: {name}");
@@ -310,10 +318,14 @@ async fn serve_until_stopped(
             node.record_fence(&fenced).await;
             return Err(Failure::Fenced(Box::new(fenced), config.data_dir.clone()));
         }
+        () = node.needs_new_store(&node_config) => {
+            node.record_stop("its store is corrupt");
+            reset = Some(Reset::SetAside);
+        }
         departure = node.departed() => match departure {
             Departure::StartAfresh => {
                 tracing::warn!("restarting as a new node: the cluster no longer needs this node's data");
-                after_stop = AfterStop::Restart;
+                reset = Some(Reset::Discard);
             }
             Departure::Exit => tokio::select! {
                 () = prepare_to_leave(&node) => {}
@@ -353,18 +365,29 @@ async fn serve_until_stopped(
         }
         name = next_signal(&mut terminate, &mut interrupt) => {
             tracing::warn!("stopping immediately: second {name}");
-            after_stop = AfterStop::Exit;
+            reset = None;
         }
     }
 
-    if after_stop == AfterStop::Restart {
-        storage::discard_directory(&config.data_dir).map_err(|source| Failure::Runtime {
-            context: "cannot discard the data directory",
-            source,
-        })?;
+    if let Some(reset) = reset {
+        reset_store(reset, &node_config).await?;
     }
     tracing::info!("stopped");
-    Ok(after_stop)
+    Ok(if reset.is_some() { AfterStop::Restart } else { AfterStop::Exit })
+}
+
+async fn reset_store(reset: Reset, config: &NodeConfig) -> Result<(), Failure> {
+    match reset {
+        Reset::Discard => storage::discard_directory(&config.data_dir).map_err(|source| {
+            Failure::Runtime { context: "cannot discard the data directory", source }
+        }),
+        Reset::SetAside => {
+            if let Err(obstacle) = set_store_aside(config).await {
+                tracing::error!("this node keeps its store after all: {}", error_chain(&obstacle));
+            }
+            Ok(())
+        }
+    }
 }
 
 /// Logs that the node has left its cluster, and reclaims its disk space.

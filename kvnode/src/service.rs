@@ -350,6 +350,15 @@ pub trait AdminService: KeyService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>>;
 
+    /// Instructs a node to give up the rows of a partition that no replica can read. Returns before it
+    /// has done so.
+    fn discard_unreadable(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RequestError>>;
+
     /// Starts a compaction on a node, or queries its progress. The error explains why the node sent
     /// no report.
     fn compaction(

@@ -17,6 +17,8 @@ pub enum VoterState {
     Behind,
     /// Alive, but its disk has no free space for new values.
     Full,
+    /// Alive and voting, but its data is unreadable until a snapshot has replaced it.
+    Damaged,
     /// Not responding.
     Down,
 }
@@ -60,6 +62,11 @@ impl Group {
             && (self.voters_outgoing.is_empty() || has_quorum(&self.voters_outgoing))
     }
 
+    fn is_unreadable(&self) -> bool {
+        let mut voters = self.voters.iter().chain(&self.voters_outgoing);
+        voters.all(|voter| matches!(voter.state, VoterState::Down | VoterState::Damaged))
+    }
+
     /// Returns whether the group can serve only reads, for lack of disk space.
     fn is_read_only(&self) -> bool {
         !self.is_majority(|voter| !matches!(voter.state, VoterState::Down | VoterState::Full))
@@ -91,12 +98,16 @@ pub struct Availability {
     pub without_leader: u32,
     /// Groups without a leader that have a majority, and so will elect a leader automatically.
     pub electing: u32,
+    /// Groups that count as without a leader because every live voter is damaged. They have a majority.
+    pub unreadable: u32,
     /// Groups that have a leader but reject new values, because too many voters have full disks.
     pub read_only: u32,
     /// Groups with fewer live, caught-up voters than the replication factor.
     pub under_replicated: u32,
-    /// For each live node, the number of groups in which it is behind. Zero counts are omitted.
+    /// For each live node, the number of groups in which it is behind or damaged. Zero counts are omitted.
     pub behind_by_node: BTreeMap<NodeId, u32>,
+    /// For each live node, the number of groups in which it is damaged. Zero counts are omitted.
+    pub damaged_by_node: BTreeMap<NodeId, u32>,
     /// For each node, the number of groups that its loss would stop. Zero counts are omitted.
     pub stopped_by_node: BTreeMap<NodeId, u32>,
     /// For each zone, the number of groups that its loss would stop. Zero counts are omitted.
@@ -119,10 +130,21 @@ impl Availability {
                 |it: &&Voter| matches!(it.state, VoterState::Current | VoterState::Full);
             let current = group.voters.iter().filter(is_caught_up).count();
             all.under_replicated += u32::from(current < replicas);
-            for voter in group.voters.iter().filter(|it| it.state == VoterState::Behind) {
+            let is_behind =
+                |it: &&Voter| matches!(it.state, VoterState::Behind | VoterState::Damaged);
+            for voter in group.voters.iter().filter(is_behind) {
                 *all.behind_by_node.entry(voter.node).or_default() += 1;
             }
 
+            for voter in group.voters.iter().filter(|it| it.state == VoterState::Damaged) {
+                *all.damaged_by_node.entry(voter.node).or_default() += 1;
+            }
+
+            if has_majority && group.is_unreadable() {
+                all.without_leader += 1;
+                all.unreadable += 1;
+                continue;
+            }
             if !(has_majority && group.has_leader) {
                 all.without_leader += 1;
                 all.electing += u32::from(has_majority);
@@ -149,6 +171,11 @@ impl Availability {
             }
         }
         all
+    }
+
+    /// Returns the number of groups that have lost their majority.
+    pub fn without_majority(&self) -> u32 {
+        self.without_leader - self.electing - self.unreadable
     }
 
     /// Returns the number of groups that have a leader and a majority.

@@ -154,7 +154,7 @@ table! {
             "A node had data that a recovery lacks",
             "choose a history", "recovery.md#choose-a-history";
         UnreadableData = "unreadable-data", Critical, Ongoing, "alarms",
-            "A corrupt table file is in use, and compactions pause",
+            "A damaged file is in use, or a replica waits to be rebuilt",
             "if it persists, replace the disk", "runbooks.md#ringkvunreadabledata";
         ForkedEpoch = "forked-epoch", Critical, UntilRestart, "alarms",
             "The node ignored a conflicting ring",
@@ -213,6 +213,12 @@ table! {
         CertificateExpired = "certificate-expired", Critical, Ongoing, "alarms",
             "The certificate or its CA has expired",
             "renew the certificate", "certificates.md#renew-certificates";
+        DiskDamage = "disk-damage", Warning, Hour, "alarms",
+            "The node has found a damaged or missing file",
+            "check the disk", "damaged-disks.md";
+        DamagedStoreKept = "damaged-store-kept", Critical, Ongoing, "alarms",
+            "The files of a corrupt store leave too little free space, or cannot be deleted safely",
+            "follow the advice in the alarm", "damaged-disks.md#a-corrupt-store";
     }
 
     /// A likely mistake or an approaching deadline. These are not alarms, because `kvctl check` up to

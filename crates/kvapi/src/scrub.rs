@@ -10,6 +10,8 @@ use crate::schemas::Name;
 pub const SCRUB_PATH: &str = "/v1/admin/scrub";
 /// Path of [`RepairCopiesRequest`].
 pub const REPAIR_COPIES_PATH: &str = "/v1/admin/scrub/repair";
+/// Path of [`UnreadableData`] and [`DiscardRequest`].
+pub const UNREADABLE_PATH: &str = "/v1/admin/scrub/unreadable";
 
 /// The response to `GET` and `POST /v1/admin/scrub`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -65,4 +67,57 @@ pub struct RepairCopiesAnswer {
     /// The partitions whose replicas are being replaced.
     #[schema(value_type = Vec<u32>)]
     pub partitions: Vec<PartitionId>,
+}
+
+/// The response to `GET` and `POST /v1/admin/scrub/unreadable`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct UnreadableData {
+    /// The partitions that are unavailable because no running replica can read some of their keys.
+    pub partitions: Vec<UnreadablePartition>,
+}
+
+impl UnreadableData {
+    /// Creates the response.
+    #[must_use]
+    pub fn new(partitions: Vec<UnreadablePartition>) -> Self {
+        Self { partitions }
+    }
+}
+
+/// A partition with keys that no running replica can read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct UnreadablePartition {
+    /// The partition.
+    #[schema(value_type = u32)]
+    pub partition: PartitionId,
+    /// Descriptions of the key ranges. Only this partition's keys in them are affected.
+    pub ranges: Vec<String>,
+}
+
+impl UnreadablePartition {
+    /// Describes a partition.
+    #[must_use]
+    pub fn new(partition: PartitionId, ranges: Vec<String>) -> Self {
+        Self { partition, ranges }
+    }
+}
+
+/// The body of `POST /v1/admin/scrub/unreadable`, which gives up the unreadable keys of a partition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct DiscardRequest {
+    /// The partition whose unreadable keys are lost for good.
+    #[schema(value_type = u32)]
+    pub partition: PartitionId,
+}
+
+impl DiscardRequest {
+    /// Creates the request.
+    #[must_use]
+    pub fn new(partition: PartitionId) -> Self {
+        Self { partition }
+    }
 }

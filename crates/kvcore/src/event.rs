@@ -19,6 +19,7 @@ use crate::message::{FreeSpace, InvalidMessage, PeerMessage, TransferFailure};
 use crate::partition::transaction::{CutId, Holder};
 use crate::partition::{Command, KeyEvent, PartitionDigest, PartitionState, RowRead, WriteOutcome};
 use crate::read_gate::ReadGate;
+use crate::rebuild;
 use crate::rejection::Rejection;
 use crate::shard_message::ShardMessage;
 use crate::shards::ShardId;
@@ -156,6 +157,10 @@ pub enum Event<R> {
     },
     /// An operator's command to replace a local replica's data with a snapshot from another node.
     ReplaceData { group: GroupId },
+    /// An operator's command to give up the rows that no replica can read.
+    DiscardUnreadable { group: GroupId },
+    /// The result of [`Effect::Rebuild`].
+    RebuildEnded { group: GroupId, generation: Generation, outcome: rebuild::Outcome },
     /// A reading of the wall clock.
     WallClock { unix_ms: u64 },
     /// The free space on this node's disk crossed a threshold.
@@ -235,6 +240,9 @@ pub enum Effect<R> {
         /// The generation to install the snapshot into.
         generation: Generation,
     },
+    /// Fills a generation from the rows that this and other replicas can read, then reports
+    /// [`Event::RebuildEnded`]. Sweeping the generation cancels it.
+    Rebuild(Box<rebuild::Task>),
     /// Deletes a generation's data, which will not be read again, and cancels any transfer into
     /// that generation.
     SweepGeneration { partition: PartitionId, generation: Generation },
@@ -305,7 +313,7 @@ pub enum Effect<R> {
     /// Keeps a replica's state for a backup. It must be the store's current state, before any later
     /// turn.
     KeepCut { partition: PartitionId, cut: CutId },
-    /// A snapshot replaced the data of a replica that had unreadable data.
+    /// A snapshot or a rebuild replaced the data of a replica that had unreadable data.
     DataReplaced { group: GroupId },
     /// A reported difference between a partition's replicas is cleared: the replicas match again,
     /// or reporting has passed to another leader.
@@ -357,14 +365,25 @@ pub enum Alarm {
         reason: String,
     },
     /// A comparison found replicas with different digests.
-    #[error("the replica of partition {} on {node} differs in {range}", .group.label())]
+    #[error("{}", describe_difference(*.group, *.node, .range))]
     ReplicasDiffer {
         group: GroupId,
-        /// The node of the replica that differs from its leader.
-        node: placement::NodeId,
+        /// The node of a replica that the others outvote, if any.
+        node: Option<placement::NodeId>,
         /// The first sub-range that differs.
         range: String,
     },
+}
+
+fn describe_difference(group: GroupId, node: Option<placement::NodeId>, range: &str) -> String {
+    let partition = group.label();
+    match node {
+        Some(node) => format!("the replica of partition {partition} on {node} differs in {range}"),
+        None => format!(
+            "the replicas of partition {partition} differ in {range}, and no independent majority \
+             shows which is right"
+        ),
+    }
 }
 
 /// The core's reply to a request.

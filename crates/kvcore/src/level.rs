@@ -224,6 +224,13 @@ impl Level {
     /// Nodes report a data directory that is kept in memory.
     pub const VOLATILE_STORAGE_REPORTS: Self = Self(18);
 
+    /// A data directory has second copies of its small files, and a node can set a corrupt store aside.
+    pub const DISK_REPAIR: Self = Self(18);
+    /// Replicas report damage, record whom they were copied from, and can ask for a comparison.
+    pub const DAMAGE_REPORTS: Self = Self(18);
+    /// A damaged replica can be rebuilt from the readable rows of several replicas.
+    pub const MERGED_REBUILDS: Self = Self(18);
+
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::RESUMED_COMPARISONS;
 

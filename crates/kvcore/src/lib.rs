@@ -38,6 +38,7 @@ pub mod node;
 mod overload;
 pub mod partition;
 pub mod read_gate;
+pub mod rebuild;
 mod rejection;
 pub mod report;
 pub mod settings;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use migration::{Installation, Observed};
+use placement::NodeId;
 use placement::{Epoch, PartitionId};
 use raft::eraftpb::{Entry, Message, MessageType};
 use serde::{Deserialize, Serialize};
@@ -17,6 +18,7 @@ use crate::health::HealthReport;
 use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Revision, Term};
 use crate::log_summary::LogSummary;
 use crate::partition::PartitionDigest;
+use crate::rebuild::ReplicaState;
 use crate::shards::{ShardId, Shards};
 use crate::time::Time;
 
@@ -71,7 +73,7 @@ pub enum PeerMessage {
         index: LogIndex,
         /// `None` if the data is unreadable.
         digest: Option<Box<PartitionDigest>>,
-        generation: DigestGeneration,
+        origin: DigestOrigin,
     },
     /// A request to destroy one of the receiver's replicas, which a committed configuration change
     /// has removed.
@@ -128,11 +130,24 @@ pub enum PeerMessage {
         replica: ReplicaId,
         index: LogIndex,
     },
+    /// A voter's request that its leader compare the replicas. Since feature level 18.
+    ComparisonRequest { group: GroupId },
+    /// A damaged replica's request for [`PeerMessage::ReplicaState`]. Since feature level 18.
+    ReplicaQuery { group: GroupId },
+    /// What the sender's replica can contribute to a rebuild. Since feature level 18.
+    ReplicaState { group: GroupId, state: Box<ReplicaState> },
 }
 
-/// The generation from which a digest was computed. `None` below feature level 14.
+/// The data from which a digest was computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DigestGeneration(#[serde(with = "Since::<14>")] pub Option<Generation>);
+pub struct DigestOrigin {
+    /// `None` below feature level 14.
+    #[serde(with = "Since::<14>")]
+    pub generation: Option<Generation>,
+    /// See [`crate::storage::ReplicaRecord::copied_from`].
+    #[serde(with = "Since::<18>")]
+    pub copied_from: Option<NodeId>,
+}
 
 /// When memory is short, appends larger than this are dropped before smaller appends.
 pub const LARGE_APPEND_BYTES: usize = 64 << 10;

@@ -245,6 +245,16 @@ pub struct RaftReport {
     /// The transfers that the partition's writes outpace. Only a leader reports them.
     #[serde(with = "Since::<18>")]
     pub outpaced: Vec<Outpaced>,
+    /// Whether the replica has stopped serving until its data is replaced. It still votes.
+    #[serde(with = "Since::<18>")]
+    pub is_damaged: bool,
+    /// Whether the log may have lost entries. The replica votes only once it has heard from a leader,
+    /// or from all other voters.
+    #[serde(with = "Since::<18>")]
+    pub is_log_in_doubt: bool,
+    /// Describes the ranges that the last rebuild could not read on any replica.
+    #[serde(with = "Since::<18>")]
+    pub unreadable: Vec<String>,
 }
 
 impl RaftReport {
@@ -295,6 +305,9 @@ impl RaftReport {
                 true => summary.outpaced.clone(),
                 false => Vec::new(),
             },
+            is_damaged: summary.is_damaged && level >= Level::DAMAGE_REPORTS,
+            is_log_in_doubt: summary.is_log_in_doubt && level >= Level::DAMAGE_REPORTS,
+            unreadable: summary.unreadable.iter().map(ToString::to_string).collect(),
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 use raft::eraftpb::Entry;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -47,6 +47,16 @@ pub struct ReplicaRecord {
     /// Whether the log contradicts the log of a leader that has a majority.
     #[serde(with = "Since::<8>")]
     pub is_set_aside: bool,
+    /// The source of the data's snapshot, until all replicas have been found equal.
+    #[serde(with = "Since::<18>")]
+    pub copied_from: Option<NodeId>,
+    /// Whether the data was rebuilt because of damage, or may be incomplete, and has not been compared
+    /// since.
+    #[serde(with = "Since::<18>")]
+    pub needs_comparison: bool,
+    /// Whether the disk may have lost entries or a vote that the replica had acknowledged.
+    #[serde(with = "Since::<18>")]
+    pub is_log_in_doubt: bool,
 }
 
 /// The result of comparing all replicas of a partition.

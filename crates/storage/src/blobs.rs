@@ -10,13 +10,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use kvcore::{Generation, Level};
-use placement::PartitionId;
+use kvcore::Level;
 
 use super::database::Database;
-use super::error::{StorageError, chain};
 use super::keys::{self, Family, KeyRange};
-use super::read_point::ReadPoint;
 use super::wal::masked_crc32c;
 
 /// Layout of a blob file (`blob_log_format.h`): a header, records, a footer. A record starts with
@@ -143,70 +140,83 @@ impl Database {
         files.retain(|file| !live.contains(&format!("blob_file_number: {} ", file.number)));
         files.iter().try_for_each(|file| fs::remove_file(&file.path))
     }
+}
 
-    /// Reads all data for as long as `should_continue` returns true. Returns `None` if all of it is
-    /// readable. Otherwise returns the affected partitions with their errors; the list is empty if
-    /// only data waiting to be swept is affected.
-    pub(super) fn unreadable_replicas(
-        &self,
-        should_continue: &dyn Fn() -> bool,
-    ) -> Option<Vec<(PartitionId, String)>> {
-        let point = self.read_point();
-        if read_range(&point, keys::everything(), should_continue).is_ok() && should_continue() {
-            return None;
-        }
-        let check = |(partition, generation): (PartitionId, Generation)| {
-            let read = |it| read_range(&point, keys::data_range(partition, it), should_continue);
-            let error = read(generation).and_then(|()| read(generation.system())).err()?;
-            Some((partition, chain(&error)))
+/// Returns the key ranges in which a blob file of `bytes` bytes may have unreadable values. Its records
+/// are in key order, so the intact ones bound each range.
+pub(super) fn unreadable_ranges(path: &Path, bytes: u64) -> Vec<KeyRange> {
+    let mut ranges = Vec::new();
+    let mut suspect = keys::everything();
+    let mut is_after_damage = false;
+    let visited = visit_records(path, bytes, |key| {
+        let Some(key) = key else {
+            is_after_damage = true;
+            return;
         };
-        Some(self.generations().into_iter().filter_map(check).collect())
+
+        let next = [key, &[0]].concat();
+        if std::mem::take(&mut is_after_damage) {
+            // The damaged record may be a newer version of this key.
+            ranges.push(KeyRange { from: suspect.from.clone(), to: next.clone() });
+        }
+        suspect.from = next;
+    });
+
+    if visited.is_err() || is_after_damage {
+        ranges.push(suspect);
     }
+    ranges
 }
 
-fn read_range(
-    point: &ReadPoint,
-    range: KeyRange,
-    should_continue: &dyn Fn() -> bool,
-) -> Result<(), StorageError> {
-    let mut iterator = point.scan(Family::Data, range);
-    while iterator.valid() && should_continue() {
-        iterator.next();
-    }
-    point.check_end(&iterator, "checking large values")
-}
-
-/// Returns whether a blob file is complete and all its records match their checksums. A deleted
-/// file counts as intact.
-pub(super) fn is_intact(path: &Path) -> bool {
-    check(path).unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound)
-}
-
-fn check(path: &Path) -> io::Result<bool> {
-    let file = File::open(path)?;
+/// Visits each record's key, or `None` for a corrupt record. Fails if it cannot find the next record.
+fn visit_records(path: &Path, bytes: u64, mut visit: impl FnMut(Option<&[u8]>)) -> io::Result<()> {
     let frame = (FILE_HEADER_BYTES + FILE_FOOTER_BYTES) as u64;
-    let Some(mut left) = file.metadata()?.len().checked_sub(frame) else { return Ok(false) };
-    let mut file = BufReader::with_capacity(1 << 20, file);
-    let mut header = [0; FILE_HEADER_BYTES];
-    file.read_exact(&mut header)?;
+    let mut left = bytes.checked_sub(frame).ok_or(io::ErrorKind::InvalidData)?;
+    let mut file = BufReader::with_capacity(64 << 10, open_framed(path, bytes)?);
+
     let mut record = Vec::new();
     while left > 0 {
         let mut head = [0; RECORD_HEADER_BYTES];
         file.read_exact(&mut head)?;
         let (lengths, _) = head.as_chunks::<8>();
-        let bytes = u64::from_le_bytes(lengths[0]).saturating_add(u64::from_le_bytes(lengths[1]));
+        let key_bytes = u64::from_le_bytes(lengths[0]);
+        let bytes = key_bytes.saturating_add(u64::from_le_bytes(lengths[1]));
         let with_head = bytes.saturating_add(RECORD_HEADER_BYTES as u64);
         if head[24..28] != masked_crc32c(&head[..24]) || with_head > left {
-            return Ok(false);
+            return Err(io::ErrorKind::InvalidData.into());
         }
+
         record.resize(bytes as usize, 0);
         file.read_exact(&mut record)?;
-        if head[28..] != masked_crc32c(&record) {
-            return Ok(false);
-        }
+        let is_intact = head[28..] == masked_crc32c(&record);
+        visit(is_intact.then(|| &record[..key_bytes as usize]));
         left -= with_head;
     }
-    Ok(header.starts_with(&MAGIC) && has_footer(path)?)
+    Ok(())
+}
+
+/// Opens a blob file at its first record. Fails if its size, its header or its footer is wrong.
+pub(super) fn open_framed(path: &Path, bytes: u64) -> io::Result<File> {
+    let mut file = File::open(path)?;
+    let mut header = [0; FILE_HEADER_BYTES];
+    file.read_exact(&mut header)?;
+    match header.starts_with(&MAGIC) && file.metadata()?.len() == bytes && has_footer(path)? {
+        true => Ok(file),
+        false => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+/// Returns whether the record of a key, whose value has this offset and size, is intact.
+pub(super) fn is_value_intact(file: &File, key: &[u8], offset: u64, bytes: u64) -> bool {
+    let before = RECORD_HEADER_BYTES + key.len();
+    let mut record = vec![0; before + bytes as usize];
+    let start = offset.checked_sub(before as u64);
+    if start.is_none_or(|start| file.read_exact_at(&mut record, start).is_err()) {
+        return false;
+    }
+
+    let (head, body) = record.split_at(RECORD_HEADER_BYTES);
+    head[24..28] == masked_crc32c(&head[..24]) && head[28..] == masked_crc32c(body)
 }
 
 fn has_footer(path: &Path) -> io::Result<bool> {

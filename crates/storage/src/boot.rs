@@ -11,14 +11,17 @@ use kvcore::storage::{Boot, BootReplica, PartialTransfer, Progress, ReplicaRecor
 use kvcore::{Generation, GroupId, LogIndex, ReplicaId, TimeCheckpoint};
 use placement::PartitionId;
 use raft::eraftpb::Entry;
-use rocksdb::{ErrorKind, IteratorMode, ReadOptions};
+use rocksdb::{IteratorMode, ReadOptions};
 
 use super::codec;
+use super::damage::is_damage;
 use super::database::Database;
+use super::engine::CheckedLogs;
 use super::error::StorageError;
 use super::keys::{self, Family, KeyRange, MetaKey};
 use super::read_point::scan_options;
 use super::snapshot::{self, Header};
+use super::synced;
 
 #[derive(Default)]
 struct Meta {
@@ -92,6 +95,35 @@ pub(super) fn collect(database: &Database) -> Result<Boot, StorageError> {
     Ok(boot)
 }
 
+/// Records in each replica that the store may have lost writes, if a log had no mark. Call it before
+/// new marks are written.
+pub(super) fn distrust_unmarked_logs(
+    database: &Database,
+    boot: &mut Boot,
+    logs: &CheckedLogs,
+) -> Result<(), StorageError> {
+    for name in &logs.lost_marks {
+        database.report_finding(format!(
+            "both copies of {name} were missing or damaged, so acknowledged writes may be lost. \
+             Replicas vote once the other replicas have confirmed their logs"
+        ));
+    }
+    if logs.lost_marks.is_empty() {
+        return Ok(());
+    }
+
+    let meta = database.family(Family::Meta);
+    let mut batch = rocksdb::WriteBatch::default();
+    for BootReplica { group, record, .. } in &mut boot.replicas {
+        record.is_log_in_doubt = true;
+        record.needs_comparison |=
+            logs.lost_marks.contains(&synced::MANIFEST) && group.partition().is_some();
+        batch.put_cf(meta, keys::replica(*group), kvcore::codec::encode(record));
+    }
+    let written = database.inner.db.write_opt(batch, &database.inner.write);
+    written.map_err(StorageError::engine("marking the replicas"))
+}
+
 /// Finds the files of incoming snapshots that can be resumed, and deletes all others.
 pub(super) fn collect_partial_snapshots(database: &Database, boot: &mut Boot) -> io::Result<()> {
     boot.partial_transfers = collect_partial(database, &boot.replicas)?;
@@ -154,7 +186,10 @@ fn read_meta(database: &Database) -> Result<Meta, StorageError> {
         })?;
 
         match parsed {
-            MetaKey::Identity | MetaKey::SnapshotId | MetaKey::AcceptedView => {}
+            MetaKey::Identity
+            | MetaKey::SnapshotId
+            | MetaKey::AcceptedView
+            | MetaKey::FileAges(_) => {}
             MetaKey::Cluster => meta.cluster = Some(Arc::new(codec::decode(&key, &value)?)),
             MetaKey::ClusterChange(_) => {
                 let change: ViewChange = codec::decode(&key, &value)?;
@@ -237,16 +272,16 @@ pub(super) fn parse_index(key: &[u8]) -> Result<LogIndex, StorageError> {
 
 /// The generations that have data in the store.
 #[derive(Default)]
-struct Generations {
+pub(super) struct Generations {
     /// In ascending order.
-    found: BTreeMap<PartitionId, Vec<Generation>>,
+    pub found: BTreeMap<PartitionId, Vec<Generation>>,
     /// Ranges between two current generations that contain a corrupt block.
     unreadable: Vec<KeyRange>,
 }
 
 /// Lists the generations that have data, with one seek each. After a corrupt block it resumes at
 /// the next current generation; a replica with corrupt data is later rebuilt from a snapshot.
-fn generations(
+pub(super) fn generations(
     database: &Database,
     current: &BTreeMap<PartitionId, Generation>,
 ) -> Result<Generations, StorageError> {
@@ -268,7 +303,7 @@ fn generations(
                 (partition, generation)
             }
             (None, Ok(())) => return Ok(generations),
-            (None, Err(error)) if error.kind() == ErrorKind::Corruption => {
+            (None, Err(error)) if is_damage(error.as_ref()) => {
                 database.record_damage(error.as_ref());
                 let is_next = |(partition, generation): &(&PartitionId, &Generation)| {
                     keys::data_prefix(**partition, **generation) >= from

@@ -1,6 +1,5 @@
 //! Opening the store, and the handle to it.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,23 +12,21 @@ use super::blobs::Blobs;
 use super::boot;
 use super::census::Census;
 use super::compaction::{self, WriteRate};
-use super::damage;
+use super::damage::DamageState;
 use super::disk_full;
-use super::error::{Damage, OpenError, StorageError, is_data_error};
+use super::engine::{self, Opener};
+use super::error::{OpenError, StorageError};
 use super::fatal::store_failed;
 use super::identity::{self, Directory, Identity};
 use super::keys::Family;
 use super::latency::DiskMeters;
+use super::lost_logs::WalFiles;
 use super::manifest;
 use super::options::{self, StorageSettings};
-use super::outdated;
 use super::read_point::{ReadPoint, Readers};
-use super::readahead;
 use super::snapshot::{self, Ingestions};
 use super::sweep::DeletedRange;
-use super::synced;
 use super::trash::Trash;
-use super::wal;
 
 /// Handle to the node's store. Clones share one store, which closes when the last clone is dropped.
 #[derive(Clone)]
@@ -56,7 +53,8 @@ pub(super) struct Inner {
     /// mark is advanced.
     pub(super) incoming: Mutex<()>,
     /// Held while the WAL's synced mark is advanced, so that the mark never moves backward.
-    pub(super) marking: Mutex<()>,
+    pub(super) marking: Mutex<WalFiles>,
+    pub(super) manifest: Mutex<manifest::Tracker>,
     syncing: Mutex<()>,
     /// Deleted ranges whose space has not been reclaimed yet.
     pub(super) to_reclaim: Mutex<Vec<DeletedRange>>,
@@ -64,8 +62,7 @@ pub(super) struct Inner {
     pub(super) write_rate: WriteRate,
     pub(super) blobs: Blobs,
     pub(super) census: Mutex<Census>,
-    /// Names of table files with a damaged block.
-    pub(super) damaged: Mutex<BTreeSet<String>>,
+    pub(super) damage: DamageState,
     pub(super) meters: Arc<DiskMeters>,
     pub(super) directory: Directory,
 }
@@ -100,19 +97,17 @@ impl Database {
         let directory = Directory::claim(path)?;
         let bad_value = |error| OpenError::from_storage_error(path, error);
 
-        if !directory.fresh {
-            if !Directory::holds_store(path) {
-                return Err(OpenError::Unfinished { path: path.to_owned() });
-            }
-            if outdated::is_marked(path) {
-                return Err(OpenError::Damaged { path: path.to_owned(), source: Damage::Outdated });
-            }
-            prepare_logs(&directory)?;
-        }
-        let known_damage = damage::load_list(path);
+        let logs = engine::prepare_logs(&directory)?;
+        let damage = DamageState::load(path);
         let write_rate = WriteRate::new(settings.compaction_bytes_per_second);
         let trash = Trash::new();
-        let db = open_engine(&directory, &settings, &write_rate, &trash, known_damage.is_empty())?;
+        let opener = Opener {
+            directory: &directory,
+            settings: &settings,
+            write_rate: &write_rate,
+            trash: &trash,
+        };
+        let db = opener.open(&damage, &logs)?;
         let identity = match identity::load(&db).map_err(bad_value)? {
             Some(identity) => identity,
             None if directory.fresh => {
@@ -144,7 +139,8 @@ impl Database {
                 readers: Readers::default(),
                 ingestions: Ingestions::default(),
                 incoming: Mutex::new(()),
-                marking: Mutex::new(()),
+                marking: Mutex::default(),
+                manifest: Mutex::default(),
                 syncing: Mutex::new(()),
                 to_reclaim: Mutex::default(),
                 compactions: compaction::Shared::default(),
@@ -152,10 +148,12 @@ impl Database {
                 blobs: Blobs::new(directory.level()),
                 census: Mutex::default(),
                 meters: Arc::default(),
-                damaged: Mutex::new(known_damage.clone()),
+                damage,
                 directory,
             }),
         };
+        database.restore_small_files();
+        database.verify_file_sizes();
         database.measure_blobs();
         let mut boot = boot::collect(&database).map_err(bad_value)?;
         if boot.view.is_none() {
@@ -167,6 +165,11 @@ impl Database {
             path: path.to_owned(),
             source,
         })?;
+        if logs.was_current_restored {
+            database.report_finding("the damaged file db/CURRENT was restored".to_owned());
+        }
+        boot::distrust_unmarked_logs(&database, &mut boot, &logs).map_err(bad_value)?;
+        database.record_file_ages().map_err(bad_value)?;
         database.sync().map_err(bad_value)?;
         database.sync_and_mark();
         Ok((database, boot, identity))
@@ -234,84 +237,6 @@ impl Database {
     pub(super) fn family(&self, family: Family) -> &ColumnFamily {
         self.inner.db.cf_handle(family.name()).expect("opened with every column family")
     }
-}
-
-/// Prepares the manifest and the WAL for replay.
-fn prepare_logs(directory: &Directory) -> Result<(), OpenError> {
-    let path = &directory.path;
-    let store = directory.store();
-    let rejection = |error, damage: fn(wal::WalDamage) -> Damage| match error {
-        wal::WalError::Damage(source) => {
-            OpenError::Damaged { path: path.clone(), source: damage(source) }
-        }
-        wal::WalError::Io(source) => {
-            OpenError::Io { what: "reading the logs of data directory", path: path.clone(), source }
-        }
-    };
-    manifest::prepare(&store, synced::read_mark(path, synced::MANIFEST))
-        .map_err(|error| rejection(error, Damage::Manifest))?;
-    wal::prepare(&store, synced::read_mark(path, synced::WAL))
-        .map_err(|error| rejection(error, Damage::Wal))
-}
-
-/// Opens RocksDB. `auto_compactions` enables automatic compactions.
-fn open_engine(
-    directory: &Directory,
-    settings: &StorageSettings,
-    write_rate: &WriteRate,
-    trash: &Trash,
-    auto_compactions: bool,
-) -> Result<DB, OpenError> {
-    let path = &directory.path;
-    let store = directory.store();
-    let io = |source| OpenError::Io { what: "opening data directory", path: path.clone(), source };
-    let level = directory.level();
-
-    let open = |write_rate: &WriteRate, trash: &Trash, auto_compactions| {
-        let mut options = options::database(settings, directory.fresh)?;
-        trash.install(&mut options);
-        write_rate.install(&mut options);
-        // By default, the page cache has about as much memory as the block cache.
-        readahead::install(&mut options, settings.block_cache_bytes);
-        let families = options::families(settings, auto_compactions, level)?;
-        DB::open_cf_descriptors(&options, &store, families)
-    };
-    let inspect = || {
-        let (options, families) =
-            (options::database(settings, false)?, options::families(settings, false, level)?);
-        DB::open_cf_descriptors_read_only(&options, &store, families, false)
-    };
-    let rejection = |source| match is_data_error(&source) {
-        true => OpenError::Damaged { path: path.clone(), source: Damage::Engine(source) },
-        false => OpenError::Unavailable { path: path.clone(), source },
-    };
-
-    let had_incoming_snapshot = !snapshot::list(path).map_err(io)?.is_empty();
-    if let Some(synced) =
-        synced::read_mark(path, synced::MANIFEST).filter(|_| had_incoming_snapshot)
-    {
-        manifest::roll_back_ingestion(&store, synced, inspect).map_err(io)?;
-    }
-
-    // RocksDB detects a missing WAL file only if the next file refers to it, and the file created
-    // at startup does not.
-    if let Some(synced) = synced::read_mark(path, synced::WAL).filter(|it| it.offset > 0)
-        && let file = wal::path(&store, synced.log)
-        && !file.try_exists().map_err(io)?
-    {
-        let needed =
-            inspect().and_then(|db| db.property_int_value("rocksdb.min-log-number-to-keep"));
-        if needed.map_err(rejection)?.is_some_and(|oldest| oldest <= synced.log) {
-            let source = Damage::Wal(wal::WalDamage { file, offset: 0 });
-            return Err(OpenError::Damaged { path: path.clone(), source });
-        }
-    }
-
-    if settings.compaction_bytes_per_second > 0 && !directory.fresh {
-        // Opening flushes the contents of the WAL, which would take minutes under the rate limit.
-        drop(open(&WriteRate::new(0), &Trash::new(), false).map_err(rejection)?);
-    }
-    open(write_rate, trash, auto_compactions).map_err(rejection)
 }
 
 impl std::fmt::Debug for Database {

@@ -137,7 +137,7 @@ pub enum Damage {
     /// The WAL is corrupt before its end.
     #[error("the write-ahead log is corrupt before its end")]
     Wal(#[source] WalDamage),
-    /// RocksDB's manifest has lost durable records.
+    /// RocksDB's manifest has lost durable records, or is another manifest.
     #[error("the list of table files has lost records")]
     Manifest(#[source] WalDamage),
     /// An earlier run detected that the directory lacks acknowledged writes.
@@ -227,6 +227,24 @@ impl OpenError {
     #[must_use]
     pub fn is_out_of_space(&self) -> bool {
         is_out_of_space(self)
+    }
+
+    /// Returns whether the store's files are damaged or unreadable, so that only a new store helps. An
+    /// outdated store is intact.
+    #[must_use]
+    pub fn is_corrupt_store(&self) -> bool {
+        match self {
+            Self::Damaged { source, .. } => !matches!(source, Damage::Outdated),
+            Self::Unfinished { .. } => true,
+            Self::Unavailable { .. } | Self::Io { .. } => {
+                let message = chain(self);
+                message.contains("read") && message.contains("Input/output error")
+            }
+            Self::Locked { .. }
+            | Self::Foreign { .. }
+            | Self::NewerLevel { .. }
+            | Self::OtherHash { .. } => false,
+        }
     }
 
     /// Classifies a storage error that occurred while opening the directory at `path`.

@@ -8,7 +8,7 @@
 //! purpose, a node renames `FORMAT` to `DISCARDED`.
 
 use std::fs::{self, File, Permissions, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,11 +22,12 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::codec as stored;
+use super::damage::is_damage;
 use super::database::Database;
 use super::error::{OpenError, StorageError};
 use super::keys::{self, Family};
 use super::sidecar::SidecarFile;
-use super::{options, outdated};
+use super::{options, outdated, set_aside, small_files};
 
 pub(super) const LOCK_FILE: &str = "LOCK";
 /// RocksDB's own directory.
@@ -36,7 +37,7 @@ pub const FORMAT_FILE: &str = "FORMAT";
 const FORMAT_FILE_UNFINISHED: &str = "FORMAT.tmp";
 /// Takes the place of [`FORMAT_FILE`] until the directory is initialized again.
 const DISCARDED_FILE: &str = "DISCARDED";
-/// The entries that belong to a node's identity and data, apart from the store.
+/// The entries that belong to a node's identity and data, apart from the store and second copies.
 const NODE_ENTRIES: [&str; 8] =
     ["DAMAGED", "EVENTS", "PEERS", "STARTS", "SYNCED", "SYNCED-MANIFEST", "incoming", "snapshots"];
 /// The entries that file systems put on a new volume.
@@ -132,7 +133,10 @@ impl Database {
     /// Prepares the data directory for a state of this feature level.
     pub(super) fn raise_level(&self, to: Level) -> Result<(), StorageError> {
         let raised = self.inner.directory.raise_level(to);
-        raised.map_err(|source| StorageError::Mark { source })
+        if raised.map_err(|source| StorageError::Mark { source })? {
+            self.restore_small_files();
+        }
+        Ok(())
     }
 
     /// Returns the view stored by `accept_cluster`. If the node starts with a cluster but no
@@ -184,16 +188,17 @@ impl Directory {
         let io = |what| move |source| OpenError::Io { what, path: path.to_owned(), source };
         create_durably(path).map_err(io("creating data directory"))?;
         let lock = lock_directory(path)?;
-        let (fresh, level) = match fs::read(path.join(FORMAT_FILE)) {
-            Ok(mark) => {
+        set_aside::finish_moving(path).map_err(io("moving the damaged files of data directory"))?;
+        let (fresh, level) = match read_level(path)? {
+            Some(level) => {
                 // The previous process may have exited between renaming the marker file and syncing
                 // the rename.
                 remove_if_present(&path.join(DISCARDED_FILE))
                     .map_err(io("marking data directory"))?;
                 sync_directory(path).map_err(io("syncing data directory"))?;
-                (false, parse_level(path, &mark)?)
+                (false, level)
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            None => {
                 if path.join(DISCARDED_FILE).exists() {
                     remove_node_entries(path).map_err(io("emptying data directory"))?;
                 } else {
@@ -202,7 +207,6 @@ impl Directory {
                 begin_init(path).map_err(io("marking data directory"))?;
                 (true, Level::INITIAL)
             }
-            Err(source) => return Err(io("reading the marker file of data directory")(source)),
         };
         // Fails if another user owns the directory, as on some mounted volumes. The owner's
         // permissions then stay.
@@ -226,14 +230,30 @@ impl Directory {
     }
 
     /// Raises the level in the `FORMAT` file. Called before a state of this feature level is
-    /// stored, so that an older binary rejects the directory.
-    pub(super) fn raise_level(&self, to: Level) -> io::Result<()> {
+    /// stored, so that an older binary rejects the directory. Returns whether the level was lower.
+    pub(super) fn raise_level(&self, to: Level) -> io::Result<bool> {
         let mut level = self.level.lock();
-        if *level < to {
+        let is_lower = *level < to;
+        if is_lower {
             write_format_file(&self.path, to)?;
             *level = to;
         }
-        Ok(())
+        Ok(is_lower)
+    }
+
+    /// Writes the copies of the `FORMAT` file that are wrong. Returns whether the first one was.
+    pub(super) fn restore_format_files(&self) -> io::Result<bool> {
+        let level = self.level.lock();
+        let text = format_text(*level);
+        let is_wrong = |name: &str| !fs::read(self.path.join(name)).is_ok_and(|it| it == text);
+
+        let is_first_wrong = is_wrong(FORMAT_FILE);
+        for name in [FORMAT_FILE, &small_files::copy_of(FORMAT_FILE)] {
+            if is_wrong(name) {
+                small_files::replace(&self.path, name, &text)?;
+            }
+        }
+        Ok(is_first_wrong)
     }
 
     /// Returns the feature level in the `FORMAT` file.
@@ -272,20 +292,33 @@ pub fn lock_directory(path: &Path) -> Result<File, OpenError> {
 /// # Errors
 /// Fails without a change if the directory is fenced or outdated.
 pub fn discard_directory(path: &Path) -> io::Result<()> {
-    if path.join(SidecarFile::Fenced.name()).exists() || outdated::is_marked(path) {
-        return Err(io::Error::other("the data directory is fenced or outdated"));
-    }
+    reject_fenced(path)?;
 
+    remove_if_present(&path.join(small_files::copy_of(FORMAT_FILE)))?;
+    sync_directory(path)?;
     fs::rename(path.join(FORMAT_FILE), path.join(DISCARDED_FILE))?;
     sync_directory(path)
 }
 
-/// Deletes what a discarded node has written, and leaves other files alone.
-fn remove_node_entries(path: &Path) -> io::Result<()> {
-    NODE_ENTRIES.iter().try_for_each(|name| remove_if_present(&path.join(name)))
+/// Fails if only an operator may give up the directory's data.
+pub(super) fn reject_fenced(path: &Path) -> io::Result<()> {
+    match path.join(SidecarFile::Fenced.name()).exists() || outdated::is_marked(path) {
+        true => Err(io::Error::other("the data directory is fenced or outdated")),
+        false => Ok(()),
+    }
 }
 
-fn remove_if_present(path: &Path) -> io::Result<()> {
+/// Returns the names that [`NODE_ENTRIES`] and their second copies may have.
+pub(super) fn node_entries() -> impl Iterator<Item = String> {
+    NODE_ENTRIES.into_iter().flat_map(|name| [name.to_owned(), small_files::copy_of(name)])
+}
+
+/// Deletes what a discarded node has written, and leaves other files alone.
+fn remove_node_entries(path: &Path) -> io::Result<()> {
+    node_entries().try_for_each(|name| remove_if_present(&path.join(name)))
+}
+
+pub(super) fn remove_if_present(path: &Path) -> io::Result<()> {
     let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -293,8 +326,29 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Reads a data directory's feature level; `None` if it has no `FORMAT` file. The second copy counts
+/// if the first is damaged or older.
+pub(super) fn read_level(path: &Path) -> Result<Option<Level>, OpenError> {
+    let [first, second] = small_files::both(path, FORMAT_FILE);
+    let copy = fs::read(second).ok().and_then(|mark| parse_level(path, &mark).ok());
+
+    match fs::read(first) {
+        Ok(mark) => match parse_level(path, &mark) {
+            Ok(level) => Ok(copy.max(Some(level))),
+            Err(OpenError::Foreign { .. }) if copy.is_some() => Ok(copy),
+            Err(error) => Err(error),
+        },
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(copy),
+        Err(error) if copy.is_some() && is_damage(&error.to_string()) => Ok(copy),
+        Err(source) => {
+            let what = "reading the marker file of data directory";
+            Err(OpenError::Io { what, path: path.to_owned(), source })
+        }
+    }
+}
+
 /// Parses the feature level from the contents of a `FORMAT` file.
-pub(super) fn parse_level(path: &Path, mark: &[u8]) -> Result<Level, OpenError> {
+fn parse_level(path: &Path, mark: &[u8]) -> Result<Level, OpenError> {
     let format = std::str::from_utf8(mark)
         .ok()
         .and_then(|text| text.strip_prefix(FORMAT_TEXT))
@@ -309,8 +363,8 @@ fn reject_foreign_files(path: &Path) -> Result<(), OpenError> {
     let was_started = path.join(FORMAT_FILE_UNFINISHED).exists();
     for entry in fs::read_dir(path).map_err(io)? {
         let name = entry.map_err(io)?.file_name();
-        let is_expected =
-            name == LOCK_FILE || name == FORMAT_FILE_UNFINISHED || was_started && name == STORE;
+        let own_entries = [LOCK_FILE, FORMAT_FILE_UNFINISHED, set_aside::SET_ASIDE];
+        let is_expected = own_entries.iter().any(|it| name == *it) || was_started && name == STORE;
         if !is_expected && !VOLUME_ENTRIES.iter().any(|it| name == *it) {
             let found = name.to_string_lossy().into_owned();
             return Err(OpenError::Foreign { path: path.to_owned(), found });
@@ -333,12 +387,11 @@ fn begin_init(path: &Path) -> io::Result<()> {
 }
 
 fn write_format_file(path: &Path, level: Level) -> io::Result<()> {
-    let unfinished = path.join(FORMAT_FILE_UNFINISHED);
-    let mut file = File::create(&unfinished)?;
-    writeln!(file, "{FORMAT_TEXT}{level}")?;
-    file.sync_all()?;
-    fs::rename(&unfinished, path.join(FORMAT_FILE))?;
-    sync_directory(path)
+    small_files::replace(path, FORMAT_FILE, &format_text(level))
+}
+
+fn format_text(level: Level) -> Vec<u8> {
+    format!("{FORMAT_TEXT}{level}\n").into_bytes()
 }
 
 /// Creates a directory and its missing ancestors, and syncs each new directory entry.

@@ -66,6 +66,7 @@ pub const TIME: &[u8] = b"w";
 
 /// Sorts after [`CLUSTER`], so that a scan of `meta` reads the state before its changes.
 const TAG_CLUSTER_CHANGE: u8 = b'd';
+const TAG_FILE_AGES: u8 = b'h';
 const TAG_REPLICA: u8 = b'r';
 const TAG_PROGRESS: u8 = b'p';
 const TAG_TOMBSTONE: u8 = b't';
@@ -229,6 +230,20 @@ pub fn cluster_changes() -> KeyRange {
     KeyRange { from: vec![TAG_CLUSTER_CHANGE], to: vec![TAG_CLUSTER_CHANGE + 1] }
 }
 
+/// `meta`: the replicas' applied indexes when the data files up to this number existed.
+#[must_use]
+pub fn file_ages(newest_file: u64) -> [u8; 9] {
+    let mut key = [TAG_FILE_AGES; 9];
+    key[1..].copy_from_slice(&newest_file.to_be_bytes());
+    key
+}
+
+/// `meta`: the range of all [`file_ages`].
+#[must_use]
+pub fn all_file_ages() -> KeyRange {
+    KeyRange { from: vec![TAG_FILE_AGES], to: vec![TAG_FILE_AGES + 1] }
+}
+
 /// A parsed `meta` key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetaKey {
@@ -247,6 +262,8 @@ pub enum MetaKey {
     ElectionTimeout,
     /// A recent reading of the cluster's time.
     Time,
+    /// The replicas' applied indexes when the data files up to this number existed.
+    FileAges(u64),
     /// The record of a group's replica.
     Replica(GroupId),
     /// The progress of a group's replica.
@@ -265,6 +282,7 @@ pub fn parse_meta(bytes: &[u8]) -> Option<MetaKey> {
         (TAG_CLUSTER_CHANGE, 8) => {
             Some(MetaKey::ClusterChange(Revision(u64::from_be_bytes(*rest.first_chunk()?))))
         }
+        (TAG_FILE_AGES, 8) => Some(MetaKey::FileAges(u64::from_be_bytes(*rest.first_chunk()?))),
         (TAG_PROGRESS, 4) => Some(MetaKey::Progress(group(rest.first_chunk()?))),
         (TAG_TOMBSTONE, 12) => {
             let (raw, replica) = rest.split_first_chunk::<4>()?;

@@ -4,8 +4,9 @@
 //! Invariants:
 //! - Each write batch from the core is one RocksDB batch. All column families use the WAL, so a
 //!   crash loses only a suffix of the batches written since the last completed sync.
-//! - A store that fails to open is not repaired. A value that fails to decode is an error that
-//!   names its key; no value is guessed.
+//! - A store whose logs or metadata are damaged does not open. A damaged data file fails only the
+//!   reads that need it. A value that fails to decode is an error that names its key; no value is
+//!   guessed.
 //! - Data of a generation that is not current is never visible, and is swept at the next start.
 //!
 //! This crate only serializes Raft entries. It does not interpret them, and makes no safety
@@ -21,14 +22,17 @@ mod damage;
 mod data;
 mod database;
 mod disk_full;
+mod engine;
 mod error;
 mod events;
 mod fatal;
 mod guard;
 mod identity;
+mod internals;
 pub mod keys;
 mod latency;
 mod log;
+mod lost_logs;
 mod manifest;
 mod memtable;
 mod new_cluster;
@@ -39,7 +43,9 @@ mod periodic;
 mod pressure;
 mod read_point;
 mod readahead;
+mod set_aside;
 mod sidecar;
+mod small_files;
 pub mod snapshot;
 mod stats;
 mod stopped;
@@ -56,6 +62,7 @@ mod warm;
 pub use census::{CountedReplica, ReplicaSize};
 pub use checksum::slow_checksum_cause;
 pub use compaction::{CompactionProgress, Compactor, LogCompactor};
+pub use damage::ReadRowsError;
 pub use data::CacheLookup;
 pub use database::Database;
 pub use error::chain;
@@ -70,6 +77,7 @@ pub use options::StorageSettings;
 pub use page::{Page, PageRecord, PageRequest};
 pub use pressure::WriteMeter;
 pub use read_point::ReadPoint;
+pub use set_aside::SetAsideStore;
 pub use sidecar::SidecarFile;
 pub use stopped::{
     LaterRow, RowsState, Salvage, SalvagedReplica, StoppedCluster, StoppedStore, WalScope,

@@ -3,19 +3,24 @@
 //! The manifest uses the WAL format. RocksDB rejects a last record torn by a power failure,
 //! although nothing depends on that record. It also accepts a manifest that has lost synced records
 //! at its end, so a snapshot that those records had ingested would read as empty. The synced mark,
-//! which records how much was durable, distinguishes the two cases (ADR 19).
+//! which records how much was durable, distinguishes the two cases (ADR 19). Its checksum also
+//! detects an earlier manifest under the current name.
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rocksdb::DB;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
+use super::damage::is_damage;
 use super::error::is_data_error;
 use super::identity::sync_directory;
 use super::keys::Family;
+use super::synced::SyncMark;
 use super::wal::{self, Flaw, Position, WalDamage, WalError};
+use super::{lost_logs, small_files};
 
 /// Truncates a torn tail after the synced mark. Fails if data before the mark is missing.
 pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalError> {
@@ -133,19 +138,112 @@ fn classify(store: &Path, opened: Result<DB, rocksdb::Error>) -> io::Result<Insp
     Ok(Inspection::Intact)
 }
 
-/// Syncs the manifest and returns its end position, or `None` if that equals the synced mark.
-pub(super) fn sync(store: &Path, synced: Option<Position>) -> io::Result<Option<Position>> {
-    let (log, path) = current(store)?.ok_or(io::ErrorKind::NotFound)?;
-    let file = File::open(path)?;
-    let end = Position { log, offset: wal::last_write_end(&file)? };
-    if Some(end) == synced {
-        return Ok(None);
+/// Fails if the marked manifest has other contents than were marked. Returns whether it is the
+/// current manifest, and its mark has a checksum.
+pub(super) fn verify(store: &Path, mark: Option<SyncMark>) -> Result<bool, WalError> {
+    let Some(SyncMark { position, checksum: Some(expected) }) = mark else { return Ok(false) };
+    let Some((_, file)) = current(store)?.filter(|(log, _)| *log == position.log) else {
+        return Ok(false);
+    };
+
+    let bytes = fs::read(&file)?;
+    match bytes.get(..position.offset as usize).map(xxh3_64) == Some(expected) {
+        true => Ok(true),
+        false => Err(WalError::Damage(WalDamage { file, offset: 0 })),
     }
-    file.sync_data()?;
-    if synced.is_none_or(|synced| synced.log != log) {
-        sync_directory(store)?;
+}
+
+/// Writes `CURRENT` again if it names no manifest, and there is only one. Returns whether it did.
+pub(super) fn restore_current(store: &Path) -> io::Result<bool> {
+    if names_a_manifest(store) || !store.exists() {
+        return Ok(false);
     }
-    Ok(Some(end))
+
+    let mut names = Vec::new();
+    for entry in fs::read_dir(store)? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        names.extend(number_of(&name).map(|_| name));
+    }
+    let [name] = &names[..] else { return Ok(false) };
+    small_files::replace(store, "CURRENT", format!("{name}\n").as_bytes())?;
+    Ok(true)
+}
+
+fn names_a_manifest(store: &Path) -> bool {
+    match fs::read(store.join("CURRENT")) {
+        Ok(line) => {
+            let name = str::from_utf8(&line).ok().and_then(|line| line.strip_suffix('\n'));
+            name.is_some_and(|name| number_of(name).is_some() && store.join(name).exists())
+        }
+        Err(error) => !is_damage(&error.to_string()),
+    }
+}
+
+/// Follows the manifest of a running store, and computes its mark.
+///
+/// Each byte enters the checksum once, just after it was written. Later damage is therefore never
+/// marked as right.
+#[derive(Default)]
+pub(super) struct Tracker(Option<Tracked>);
+
+struct Tracked {
+    end: Position,
+    inode: u64,
+    hasher: Xxh3,
+}
+
+impl Tracker {
+    /// Syncs the manifest if it has grown, and returns the mark of its end.
+    pub fn sync(&mut self, store: &Path) -> io::Result<SyncMark> {
+        let (log, path) = current(store)?.ok_or(io::ErrorKind::NotFound)?;
+        let file = File::open(path)?;
+        let inode = file.metadata()?.ino();
+        if self.0.as_ref().is_none_or(|tracked| tracked.end.log < log) {
+            sync_directory(store)?;
+            self.0 = Some(Tracked { end: Position { log, offset: 0 }, inode, hasher: Xxh3::new() });
+        }
+
+        let is_same = |tracked: &&mut Tracked| tracked.end.log == log && tracked.inode == inode;
+        let tracked = self.0.as_mut().filter(is_same).ok_or(io::ErrorKind::InvalidData)?;
+        let end = wal::last_write_end(&file)?;
+        if end > tracked.end.offset {
+            let mut added = vec![0; (end - tracked.end.offset) as usize];
+            file.read_exact_at(&mut added, tracked.end.offset)?;
+            file.sync_data()?;
+            tracked.hasher.update(&added);
+            tracked.end.offset = end;
+        }
+        Ok(tracked.mark())
+    }
+
+    pub fn mark(&self) -> Option<SyncMark> {
+        self.0.as_ref().map(Tracked::mark)
+    }
+
+    /// Returns whether the disk has lost the manifest with this number, or `CURRENT`.
+    pub fn is_lost(&self, store: &Path, number: u64) -> bool {
+        let file = fs::metadata(path(store, number));
+        let is_file_lost = match self.0.as_ref().filter(|tracked| tracked.end.log == number) {
+            Some(tracked) => lost_logs::is_lost(file, tracked.inode, tracked.end.offset),
+            None => file.is_err_and(|error| is_damage(&error.to_string())),
+        };
+        is_file_lost || !names_a_manifest(store)
+    }
+}
+
+impl Tracked {
+    fn mark(&self) -> SyncMark {
+        SyncMark { position: self.end, checksum: Some(self.hasher.digest()) }
+    }
+}
+
+/// Returns the path of the manifest with this number.
+pub(super) fn path(store: &Path, number: u64) -> PathBuf {
+    store.join(format!("MANIFEST-{number:06}"))
+}
+
+fn number_of(name: &str) -> Option<u64> {
+    name.strip_prefix("MANIFEST-")?.parse().ok()
 }
 
 /// Returns the number and path of the current manifest. A missing manifest is left for RocksDB to
@@ -153,6 +251,5 @@ pub(super) fn sync(store: &Path, synced: Option<Position>) -> io::Result<Option<
 fn current(store: &Path) -> io::Result<Option<(u64, PathBuf)>> {
     let line = fs::read(store.join("CURRENT"))?;
     let name = str::from_utf8(&line).unwrap_or_default().trim_end();
-    let number = name.strip_prefix("MANIFEST-").and_then(|number| number.parse().ok());
-    Ok(number.map(|number| (number, store.join(name))).filter(|(_, path)| path.exists()))
+    Ok(number_of(name).map(|number| (number, store.join(name))).filter(|(_, path)| path.exists()))
 }

@@ -17,7 +17,7 @@ use rocksdb::{
 
 use super::compaction::tombstones;
 use super::keys::{self, Family};
-use super::memtable;
+use super::{internals, memtable};
 
 /// The store's configurable settings.
 #[derive(Clone, Debug)]
@@ -101,6 +101,10 @@ pub(super) fn database(
     // All data is in the WAL, but after a probe RocksDB assumes that some is not.
     options = options.get_options_from_string("avoid_flush_during_shutdown=true")?;
 
+    // A scrub compares each file with the checksum in the manifest.
+    options = options
+        .get_options_from_string("file_checksum_gen_factory=FileChecksumGenCrc32cFactory")?;
+
     // Only an empty directory gets a new database: a missing CURRENT file is damage.
     options.create_if_missing(create);
     options.create_missing_column_families(create);
@@ -160,6 +164,16 @@ pub(super) fn families(
     auto_compactions: bool,
     level: Level,
 ) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
+    families_with_damage(settings, auto_compactions, level, &[])
+}
+
+/// Like [`families`]. The `damaged` table files of `data` need not be readable at all.
+pub(super) fn families_with_damage(
+    settings: &StorageSettings,
+    auto_compactions: bool,
+    level: Level,
+    damaged: &[u64],
+) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
     let cache = Cache::new_lru_cache(settings.block_cache_bytes);
     let memtables = MemtableShare::random(settings.memtable_bytes);
     Family::ALL
@@ -171,6 +185,9 @@ pub(super) fn families(
                 Family::Meta => meta(&cache, memtables),
             };
             options.set_disable_auto_compactions(!auto_compactions);
+            if family == Family::Data && !damaged.is_empty() {
+                internals::tolerate_tables(&mut options, damaged);
+            }
             Ok(ColumnFamilyDescriptor::new(family.name(), options))
         })
         .collect()

@@ -232,21 +232,40 @@ impl Database {
         records.filter_map(|(group, it)| Some((group.partition()?, it.generation))).collect()
     }
 
-    /// Returns the records of all replicas, omitting unreadable records.
+    /// Like [`Database::generations`], but fails if a record is unreadable.
+    pub(super) fn try_generations(&self) -> Result<Vec<(PartitionId, Generation)>, StorageError> {
+        let mut found = Vec::new();
+        self.visit_replica_records(|group, record| {
+            found.extend(group.partition().map(|partition| (partition, record.generation)));
+        })?;
+        Ok(found)
+    }
+
+    /// Returns the records of all replicas, up to the first unreadable record.
     pub(super) fn replica_records(&self) -> Vec<(GroupId, ReplicaRecord)> {
         let mut found = Vec::new();
+        // The reads that need a record report the error.
+        let _ = self.visit_replica_records(|group, record| found.push((group, record)));
+        found
+    }
+
+    fn visit_replica_records(
+        &self,
+        mut visit: impl FnMut(GroupId, ReplicaRecord),
+    ) -> Result<(), StorageError> {
         let options = scan_options(keys::replicas());
         let mut replicas = self.inner.db.raw_iterator_cf_opt(self.family(Family::Meta), options);
         replicas.seek_to_first();
         while let Some((key, value)) = replicas.item() {
-            if let Some(MetaKey::Replica(group)) = keys::parse_meta(key)
-                && let Ok(record) = codec::decode::<ReplicaRecord>(key, value)
-            {
-                found.push((group, record));
+            if let Some(MetaKey::Replica(group)) = keys::parse_meta(key) {
+                visit(group, codec::decode(key, value)?);
             }
             replicas.next();
         }
-        found
+        replicas.status().map_err(|error| {
+            self.record_damage(error.as_ref());
+            StorageError::engine("reading the replicas' records")(error)
+        })
     }
 }
 

@@ -109,13 +109,13 @@ impl StoppedStore {
     /// [`OpenError`]; [`OpenError::Damaged`] if none of the data can be trusted.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
         let mut losses = Vec::new();
-        let format = fs::read(path.join(FORMAT_FILE)).unwrap_or_default();
-        let level = match identity::parse_level(path, &format) {
-            Err(OpenError::Foreign { .. }) => {
+        let level = match identity::read_level(path) {
+            Ok(Some(level)) => level,
+            Ok(None) | Err(OpenError::Foreign { .. } | OpenError::Io { .. }) => {
                 losses.push(format!("{FORMAT_FILE} is missing or damaged"));
                 Level::INITIAL
             }
-            level => level?,
+            Err(error) => return Err(error),
         };
 
         let lock = File::open(path.join(LOCK_FILE)).ok();
@@ -325,7 +325,8 @@ fn replay(
     losses: &mut Vec<String>,
 ) -> Result<(DB, Shadow, Option<Salvage>), OpenError> {
     let io = |source| read_error(path, source);
-    let synced = synced::read_mark(path, synced::WAL);
+    let mark = synced::read(path, synced::WAL);
+    let synced = mark.map(|mark| mark.position);
 
     let mut first_hole = None;
     scan(shadow.path(), &shadow.flushed, synced, &mut |event| {
@@ -340,7 +341,9 @@ fn replay(
     if let Some(Position { log, offset }) = first_hole {
         losses.push(format!("its write-ahead log {log:06}.log is damaged from byte {offset}"));
     } else {
-        let error = match wal::prepare(shadow.path(), synced) {
+        let prepared = wal::prepare(shadow.path(), synced)
+            .and_then(|()| synced::verify_wal(shadow.path(), mark));
+        let error = match prepared {
             Ok(()) => match shadow.open(Strictness::AsNode) {
                 Ok(db) => return Ok((db, shadow, None)),
                 Err(error) => error.into_string(),

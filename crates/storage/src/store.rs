@@ -222,6 +222,7 @@ impl Store for StoreHandle {
             }
 
             let inner = &self.database.inner;
+            let _rewrites = inner.damage.rewrites.give_way_to(&batch);
             inner.db.write_opt(raw, &inner.write).map_err(StorageError::engine("writing a batch"))
         });
 

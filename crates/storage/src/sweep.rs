@@ -1,11 +1,15 @@
 //! Deletes data that will not be read again, and reclaims its space.
 
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kvcore::{Generation, GroupId};
 use parking_lot::MutexGuard;
 use placement::PartitionId;
 
+use super::boot;
+use super::damage::GenerationId;
 use super::database::Database;
 use super::error::StorageError;
 use super::keys::{self, Family, KeyRange};
@@ -70,7 +74,7 @@ impl Database {
         let leftover_max = if self.has_blobs() { 0 } else { LEFTOVER_BYTES_MAX };
         reclaimable
             .retain(|deleted| self.table_bytes(deleted.family, &deleted.range) > leftover_max);
-        let is_undamaged = self.damaged_files().is_empty();
+        let is_undamaged = !self.has_damage();
         for joined in self.joined(reclaimable) {
             if is_undamaged && should_continue() {
                 // Whole log files must not be dropped: a later replica of the group may have
@@ -142,14 +146,59 @@ impl Database {
         partition: PartitionId,
         generation: Generation,
     ) -> Result<(), StorageError> {
+        self.inner.damage.are_ages_outdated.store(true, Ordering::Relaxed);
         {
             let _guard = self.incoming_lock();
+            self.inner.ingestions.forget((partition, generation));
             let directory = snapshot::directory_of(self.path(), partition, generation);
             // Anything that cannot be deleted now is deleted at the next start.
             if let Err(error) = snapshot::discard(&directory) {
                 tracing::warn!(directory = %directory.display(), %error, "cannot delete incoming files");
             }
         }
+        self.delete_rows(partition, generation)
+    }
+
+    /// Returns the current generations, and the installed ones that may become current.
+    pub(super) fn generations_in_use(&self) -> Result<BTreeSet<GenerationId>, StorageError> {
+        self.generations_in_use_with(&self.incoming_lock())
+    }
+
+    fn generations_in_use_with(
+        &self,
+        _incoming: &MutexGuard<'_, ()>,
+    ) -> Result<BTreeSet<GenerationId>, StorageError> {
+        let mut in_use = self.inner.ingestions.installed();
+        in_use.extend(self.try_generations()?);
+        Ok(in_use)
+    }
+
+    /// Deletes every generation that has rows but is not in use.
+    pub(super) fn delete_unused_generations(
+        &self,
+        incoming: &MutexGuard<'_, ()>,
+    ) -> Result<(), StorageError> {
+        let current = self.try_generations()?.into_iter().collect();
+        let found = boot::generations(self, &current)?.found;
+        // This comes second, because the core may have started a generation meanwhile.
+        let in_use = self.generations_in_use_with(incoming)?;
+        self.sync_or_exit();
+
+        for (partition, generations) in found {
+            for generation in generations {
+                if !in_use.contains(&(partition, generation)) {
+                    self.delete_rows(partition, generation)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn delete_rows(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+    ) -> Result<(), StorageError> {
         for generation in [generation, generation.system()] {
             let range = keys::data_range(partition, generation);
             // Most generations replace one that never held a record.
@@ -203,6 +252,7 @@ impl Database {
         }
         let mut batch = rocksdb::WriteBatch::default();
         batch.delete_range_cf(data, from, to);
+        let _rewrites = self.inner.damage.rewrites.give_way_to_deletion(range);
         self.inner
             .db
             .write_opt(batch, &self.inner.write)

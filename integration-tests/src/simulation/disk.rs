@@ -14,6 +14,7 @@ use kvcore::cluster::ClusterState;
 use kvcore::partition::{
     Digest, Need, PartitionDigest, PartitionDigestBuilder, PartitionState, RecordMap,
 };
+use kvcore::rebuild::{RowKey, RowRange};
 use kvcore::snapshot::SnapshotManifest;
 use kvcore::storage::{
     Boot, BootReplica, PartialTransfer, Progress, ReadError, ReplicaRecord, Store, StoreError,
@@ -24,6 +25,7 @@ use placement::{PartitionBits, PartitionId};
 use raft::eraftpb::Entry;
 
 use super::handshakes::NodeMetadata;
+use super::rebuilds::Hole;
 use super::rng::Rng;
 
 /// The on-disk metadata of one replica.
@@ -162,6 +164,8 @@ pub struct Disk {
     dropped_entries: BTreeMap<(GroupId, u64), Entry>,
     /// The generations whose records are unreadable.
     damaged: BTreeSet<(PartitionId, Generation)>,
+    /// The generations that have one unreadable range.
+    holes: BTreeMap<(PartitionId, Generation), Hole>,
     /// The cache miss rate per thousand reads, and the generator that picks the misses.
     cache_misses: Option<(u64, RefCell<Rng>)>,
 }
@@ -243,17 +247,40 @@ impl Disk {
         }
     }
 
-    /// Returns whether the current generation of a partition is unreadable.
+    /// Makes a range of a partition's rows unreadable. Returns false if the replica is already damaged.
+    pub fn damage_range(&mut self, partition: PartitionId, range: RowRange) -> bool {
+        let table = self.visible.replicas.get(&GroupId::of_partition(partition));
+        let Some(table) = table.filter(|_| !self.is_damaged(partition)) else { return false };
+
+        let hole = Hole { range, since: table.progress.applied.index, rewritten: BTreeSet::new() };
+        self.holes.insert((partition, table.record.generation), hole);
+        // The rows were flushed to a file.
+        self.synced(self.written());
+        true
+    }
+
+    /// Returns the unreadable range of a partition's current generation.
+    #[must_use]
+    pub fn hole(&self, partition: PartitionId) -> Option<Hole> {
+        let table = self.visible.replicas.get(&GroupId::of_partition(partition))?;
+        let generation = (partition, table.record.generation);
+        let since = table.progress.applied.index;
+        match self.damaged.contains(&generation) {
+            true => Some(Hole { range: RowRange::ALL, since, rewritten: BTreeSet::new() }),
+            false => self.holes.get(&generation).cloned(),
+        }
+    }
+
+    /// Returns whether any part of a partition's current generation is unreadable.
     #[must_use]
     pub fn is_damaged(&self, partition: PartitionId) -> bool {
-        let current = self.visible.current(partition);
-        current.is_some_and(|(generation, _)| self.damaged.contains(&(partition, generation)))
+        self.hole(partition).is_some()
     }
 
     /// Returns whether any generation of a partition was ever damaged on this disk.
     #[must_use]
     pub fn was_damaged(&self, partition: PartitionId) -> bool {
-        self.damaged.iter().any(|(of, _)| *of == partition)
+        self.damaged.iter().chain(self.holes.keys()).any(|(of, _)| *of == partition)
     }
 
     /// Erases the disk.
@@ -406,7 +433,10 @@ impl Disk {
         key: &[u8],
     ) -> Result<Option<Bytes>, Unreadable> {
         let installation = generation.without_system();
-        if self.damaged.contains(&(partition, installation)) {
+        let hides = |hole: &Hole| hole.hides(&RowKey::new(generation != installation, key));
+        if self.damaged.contains(&(partition, installation))
+            || self.holes.get(&(partition, installation)).is_some_and(hides)
+        {
             return Err(Unreadable { reason: "checksum mismatch".to_owned() });
         }
         let Some(rows) = self.visible.data.get(&(partition, installation)) else { return Ok(None) };
@@ -437,6 +467,12 @@ impl Store for Disk {
         let mut dropped = Vec::new();
         for op in &batch.ops {
             self.visible.apply(op, &mut dropped);
+            if let WriteOp::PutRecord { partition, generation, key, .. }
+            | WriteOp::DeleteRecord { partition, generation, key } = op
+                && let Some(hole) = self.holes.get_mut(&(*partition, generation.without_system()))
+            {
+                hole.rewritten.insert(RowKey::new(*generation != generation.without_system(), key));
+            }
         }
         self.dropped_entries.extend(dropped.into_iter().map(|(group, it)| ((group, it.index), it)));
         self.pending.push_back(batch);

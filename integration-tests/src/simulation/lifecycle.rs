@@ -109,6 +109,8 @@ impl World {
             sync_ends: self.now,
             syncs: Default::default(),
             incoming_snapshots: BTreeMap::new(),
+            rebuilds: BTreeMap::new(),
+            rebuilt: Default::default(),
             digests: Vec::new(),
             epoch: 0,
             observed: BTreeMap::new(),

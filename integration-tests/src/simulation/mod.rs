@@ -3,7 +3,7 @@
 //!
 //! - [`world`]: the event queue and simulated time; [`lifecycle`]: starts, pauses and crashes;
 //! - [`turn`]: core turns, and the driver that executes their effects;
-//! - [`disk`]: visible and durable disk state;
+//! - [`disk`]: visible and durable disk state; [`rebuilds`]: unreadable ranges and their repair;
 //! - [`clients`], [`journal`], [`watchers`], [`nemesis`], [`operator`]: the workload and the
 //!   faults;
 //! - [`wall_clocks`]: wrong clocks, their steps and their corrections;
@@ -34,6 +34,7 @@ pub mod node;
 pub mod operator;
 pub mod profile;
 pub mod reads;
+pub mod rebuilds;
 pub mod recovery;
 mod rejoin;
 pub mod report;

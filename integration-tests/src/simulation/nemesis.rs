@@ -40,9 +40,10 @@ enum Fault {
     FillDisk,
     WritePressure,
     Damage,
+    DamageRanges,
 }
 
-fn weights(fault_weights: &FaultWeights) -> [(u64, Fault); 24] {
+fn weights(fault_weights: &FaultWeights) -> [(u64, Fault); 25] {
     [
         (fault_weights.kill, Fault::Kill),
         (fault_weights.power, Fault::Power),
@@ -68,6 +69,7 @@ fn weights(fault_weights: &FaultWeights) -> [(u64, Fault); 24] {
         (fault_weights.fill_disk, Fault::FillDisk),
         (fault_weights.fill_disk, Fault::WritePressure),
         (fault_weights.damage, Fault::Damage),
+        (fault_weights.damage_ranges, Fault::DamageRanges),
     ]
 }
 
@@ -174,6 +176,12 @@ impl World {
             Fault::Damage => {
                 let index = self.rng.index(self.keys.len());
                 self.damage(any, self.keys[index].partition);
+            }
+            Fault::DamageRanges => {
+                let index = self.rng.index(self.keys.len());
+                for node in 0..self.nodes.len() {
+                    self.damage_range(node, self.keys[index].partition);
+                }
             }
             Fault::LoseNode => {
                 if !self.nodes[any].lost && self.may_lose(any) {

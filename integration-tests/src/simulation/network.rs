@@ -236,6 +236,9 @@ fn raft_type(message: &PeerMessage) -> Option<MessageType> {
         | PeerMessage::Digest { .. }
         | PeerMessage::DigestQuery { .. }
         | PeerMessage::DigestGone { .. }
+        | PeerMessage::ComparisonRequest { .. }
+        | PeerMessage::ReplicaQuery { .. }
+        | PeerMessage::ReplicaState { .. }
         | PeerMessage::Destroy { .. }
         | PeerMessage::Destroyed { .. }
         | PeerMessage::InstallationRequest { .. }

@@ -1,6 +1,6 @@
 //! One simulated node: its disk, its clock, and its process while it runs.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kvcore::decisions::eviction::EvictionTimers;
@@ -15,6 +15,7 @@ use super::cores::Cores;
 use super::digests::WantedDigest;
 use super::disk::Disk;
 use super::profile::MILLIS;
+use super::rebuilds::Rebuild;
 use super::slowness::Slowness;
 use super::transactions::ProcessTransactions;
 use super::world::SimEvent;
@@ -96,6 +97,9 @@ pub struct Process {
     /// The syncs that have not completed, oldest first.
     pub syncs: VecDeque<SyncId>,
     pub incoming_snapshots: BTreeMap<(GroupId, Generation), IncomingSnapshot>,
+    pub rebuilds: BTreeMap<(GroupId, Generation), Rebuild>,
+    /// The generations that rebuilds have completed.
+    pub rebuilt: BTreeSet<(GroupId, Generation)>,
     /// The digests in progress, oldest first.
     pub digests: Vec<WantedDigest>,
     /// The epoch of the view at the last audit.

@@ -72,6 +72,8 @@ pub struct FaultWeights {
     /// Damage a partition's records on one node, so that commands that read them cannot be applied
     /// there.
     pub damage: u64,
+    /// Make a different range of a partition unreadable on each node.
+    pub damage_ranges: u64,
 }
 
 /// The faults and workload of a run. Times are in nanoseconds.

@@ -222,6 +222,12 @@ counters! {
     scrubs,
     /// Digest comparisons that found a damaged replica.
     damage_compared,
+    /// Ranges that the nemesis made unreadable.
+    ranges_damaged,
+    /// Generations that were built from the readable rows of several replicas.
+    rebuilds,
+    /// Pages that a rebuild took from a replica with a lower applied index.
+    pages_from_older_replicas,
     /// Replicas that the nemesis damaged.
     replicas_damaged,
     /// Alarms raised by a replica that read its damaged data.

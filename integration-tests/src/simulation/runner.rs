@@ -228,6 +228,8 @@ impl World {
                 it.replica == member.replica
                     && it.applied == leader.applied
                     && it.state == leader.state
+                    // I25: every row has a readable copy, so no replica stays damaged.
+                    && !it.is_damaged
             })
         })
     }

@@ -7,7 +7,7 @@ use kvcore::message::{FreeSpace, TransferFailure};
 use kvcore::partition::RecordMap;
 use kvcore::snapshot::{BuiltSnapshot, SnapshotManifest};
 use kvcore::{Event, Generation, GroupId, SnapshotId};
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::node::IncomingSnapshot;
@@ -113,7 +113,7 @@ impl World {
         self.next_chunk(number, group, generation);
     }
 
-    fn next_chunk(&mut self, number: usize, group: GroupId, generation: Generation) {
+    pub(super) fn next_chunk(&mut self, number: usize, group: GroupId, generation: Generation) {
         // Slow transfers are a fault too, and are healed with the others so that large partitions
         // transfer in time.
         let pace = if self.is_healing { QUICK_CHUNK } else { self.setup.profile.chunk.clone() };
@@ -136,8 +136,20 @@ impl World {
         running.contains_key(&(group, generation)) && (is_paused || !is_first)
     }
 
+    /// Returns the machine of a node, if a request from another machine would get a response.
+    pub(super) fn reachable(&self, from: usize, node: NodeId) -> Option<usize> {
+        self.address_of(from, node).filter(|to| {
+            self.nodes[*to].is_running()
+                && !self.network.is_cut(from, *to, self.now)
+                && !self.network.is_cut(*to, from, self.now)
+        })
+    }
+
     /// Fetches the next chunk of a snapshot, if its source is reachable.
     pub(super) fn chunk(&mut self, number: usize, group: GroupId, generation: Generation) {
+        if self.continue_rebuild(number, (group, generation)) {
+            return;
+        }
         if self.must_wait(number, group, generation) {
             self.next_chunk(number, group, generation);
             return;
@@ -150,12 +162,7 @@ impl World {
         let has_space = process.free_space == FreeSpace::Enough;
 
         let partition = group.partition().expect("group 0 carries its state in the message");
-        let source = self.address_of(number, incoming.manifest.source);
-        let reachable = source.filter(|source| {
-            self.nodes[*source].is_running()
-                && !self.network.is_cut(number, *source, self.now)
-                && !self.network.is_cut(*source, number, self.now)
-        });
+        let reachable = self.reachable(number, incoming.manifest.source);
         let file = reachable.and_then(|source| {
             self.nodes[source].disk.snapshot_files.get(&incoming.manifest.id).cloned()
         });

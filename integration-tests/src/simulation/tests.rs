@@ -10,6 +10,7 @@ mod large_moves;
 mod leadership;
 mod membership;
 mod policy;
+mod rebuilds;
 mod recovery;
 mod rejoin;
 mod repairs;

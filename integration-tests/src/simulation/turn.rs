@@ -165,11 +165,12 @@ impl World {
             Effect::ReceiveSnapshot { group, manifest, generation } => {
                 self.start_transfer(number, group, manifest, generation);
             }
+            Effect::Rebuild(task) => self.start_rebuild(number, *task),
             Effect::SweepGeneration { partition, generation } => {
                 if let Some(process) = &mut self.nodes[number].process {
-                    process
-                        .incoming_snapshots
-                        .remove(&(GroupId::of_partition(partition), generation));
+                    let key = (GroupId::of_partition(partition), generation);
+                    process.incoming_snapshots.remove(&key);
+                    process.rebuilds.remove(&key);
                 }
                 if !self.nodes[number].disk.sweep(partition, generation) {
                     let details = format!("n{number} sweeps {partition:?} {generation} in use");
@@ -231,7 +232,7 @@ impl World {
             {
                 self.counters.damage_met += 1;
             }
-            Effect::Alarm(Alarm::ReplicasDiffer { group, node, range: _ })
+            Effect::Alarm(Alarm::ReplicasDiffer { group, node: Some(node), range: _ })
                 if group.partition().is_some_and(|partition| self.was_damaged(node, partition)) =>
             {
                 self.counters.damage_compared += 1;

@@ -87,11 +87,15 @@ fn level_of(message: &PeerMessage) -> u8 {
             of(&(group, replica, progress))
         }
         PeerMessage::Report(reports) => of(reports),
-        PeerMessage::Digest { group, replica, index, digest, generation } => {
-            of(&(group, replica, index, digest, generation))
+        PeerMessage::Digest { group, replica, index, digest, origin } => {
+            of(&(group, replica, index, digest, origin))
         }
         PeerMessage::DigestQuery { .. } | PeerMessage::DigestGone { .. } => {
             Level::RESUMED_COMPARISONS.get()
+        }
+        PeerMessage::ComparisonRequest { .. } => Level::DAMAGE_REPORTS.get(),
+        PeerMessage::ReplicaQuery { .. } | PeerMessage::ReplicaState { .. } => {
+            Level::MERGED_REBUILDS.get()
         }
         PeerMessage::InstallationRequest { .. } | PeerMessage::Installation { .. } => {
             Level::FAILURE_ISOLATION.get()

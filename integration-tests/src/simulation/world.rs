@@ -569,6 +569,9 @@ impl World {
                     it.configuration.voters_outgoing,
                     it.configuration.learners,
                 ));
+                if it.is_damaged {
+                    lines.push(format!("n{number}: it is damaged, and lacks {:?}", it.unreadable));
+                }
             }
         }
 

@@ -279,16 +279,13 @@ async fn a_member_with_corrupt_table_files_refetches_its_data_and_no_request_fai
         if log.contains("cannot be read") { Ok(()) } else { Err(log) }
     })
     .await?;
-    // Only a compaction removes a level 0 file, and it would have to read the corrupt file.
-    wait_for("the advice to replace the node", PLAN_DEADLINE, async || {
+    wait_for("the corrupt files to be removed", PLAN_DEADLINE, async || {
         let alarms = alarms(&cluster, "unreadable-data").await;
         let alarms = alarms.map_err(|error| format!("{error:#}"))?;
-        match alarms.as_slice() {
-            [alarm] if alarm.starts_with("n3") && alarm.contains("replace this node") => Ok(()),
-            _ => Err(format!("{alarms:?}")),
-        }
+        if alarms.is_empty() { Ok(()) } else { Err(format!("{alarms:?}")) }
     })
     .await?;
+    kvctl_ok(&cluster, &["compact", "n3"]).await?;
     cluster.node(victim).check_running()?;
     cluster.finish()
 }

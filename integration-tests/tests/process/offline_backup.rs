@@ -163,6 +163,7 @@ async fn an_incomplete_directory_is_reported_and_a_lost_blob_costs_only_its_valu
     ensure!(parent.status.code() == Some(13), "{parent:?}");
 
     fs::remove_file(all[0].join("SYNCED"))?;
+    fs::remove_file(all[0].join("SYNCED.copy"))?;
     let (blob, bytes) = largest(&all[0], "blob")?;
     blob.write_all_at(b"rot", bytes / 2)?;
     let created = backup(&all, &["--partial".as_ref()])?;
@@ -194,6 +195,7 @@ async fn a_directory_is_read_without_its_small_files_and_without_its_log() -> an
     cluster.wait_ready().await?;
     node.kill()?;
     fs::write(node.data_dir.join("FORMAT"), "")?;
+    fs::remove_file(node.data_dir.join("FORMAT.copy"))?;
     for path in files(&node.data_dir.join("db"))?.into_keys() {
         if path.ends_with("CURRENT") || path.extension().is_some_and(|it| it == "log") {
             fs::remove_file(path)?;

@@ -1,14 +1,19 @@
 //! `kvctl scrub`: compares the replicas of all partitions, and rebuilds replicas that differ.
 
+pub mod unreadable;
+
 use std::time::{Duration, Instant};
 
 use comfy_table::Cell;
+use kvapi::Client;
+use kvapi::alarms::AlarmKind;
 use kvapi::scrub::{
     PartitionDifference, REPAIR_COPIES_PATH, RepairCopiesAnswer, RepairCopiesRequest, SCRUB_PATH,
     ScrubRequest, ScrubStatus,
 };
 use placement::{NodeName, PartitionId};
 
+use super::status::has_alarm;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::unless_interrupted;
@@ -23,17 +28,22 @@ const UNAVAILABLE_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Show the results of the last scrub without starting a new scrub.
-    #[arg(long, conflicts_with = "repair")]
+    #[arg(long, conflicts_with = "change")]
     status: bool,
     /// Rebuild this node's replicas that differ from those on other nodes; can be repeated.
-    #[arg(long, value_name = "NODE")]
+    #[arg(long, value_name = "NODE", group = "change")]
     repair: Vec<NodeName>,
-    /// Skip the confirmation prompt of --repair; required when there is no terminal.
-    #[arg(long, requires = "repair")]
+    /// Give up this partition's keys that no replica can read; can be repeated.
+    #[arg(long, value_name = "PARTITION", group = "change")]
+    discard_unreadable: Vec<u32>,
+    /// Skip the confirmation prompt of --repair or --discard-unreadable; required when there is no
+    /// terminal.
+    #[arg(long, requires = "change")]
     yes: bool,
 }
 
-pub async fn run(globals: &Globals, Args { status, repair, yes }: Args) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
+    let Args { status, repair, discard_unreadable, yes } = args;
     if status {
         let found = globals.client().ask(SCRUB_PATH).await?;
         return match globals.output {
@@ -42,9 +52,12 @@ pub async fn run(globals: &Globals, Args { status, repair, yes }: Args) -> Resul
         };
     }
     let work = async {
-        match repair.is_empty() {
-            true => compare(globals).await,
-            false => replace(globals, repair, yes).await,
+        if !repair.is_empty() {
+            replace(globals, repair, yes).await
+        } else if !discard_unreadable.is_empty() {
+            unreadable::discard(globals, &discard_unreadable, yes).await
+        } else {
+            compare(globals).await
         }
     };
     let left = || {
@@ -92,12 +105,35 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
         ));
     }
 
+    check_disks(&client).await?;
     if missed > 0 {
         let partitions = count(missed, "partition");
         let message = format!("{partitions} not compared: some replicas are unavailable");
         return Err(Failure::new(Exit::CheckFailed, message).with_hint("kvctl status"));
     }
     Ok(())
+}
+
+/// Fails if a node has a damaged file, and notes the damage that was repaired.
+async fn check_disks(client: &Client) -> Result<(), Failure> {
+    let status = client.status().await?;
+    let mut damaged = Vec::new();
+    for node in &status.nodes {
+        for alarm in node.info.iter().flat_map(|info| &info.alarms) {
+            if alarm.code == AlarmKind::DiskDamage.code() {
+                output::note(&format!("{}: {}", node.name, alarm.detail));
+            }
+        }
+        if has_alarm(&status, &node.name, AlarmKind::UnreadableData) {
+            damaged.push(node.name.to_string());
+        }
+    }
+
+    if damaged.is_empty() {
+        return Ok(());
+    }
+    let message = format!("damaged files are in use on {}", damaged.join(", "));
+    Err(Failure::new(Exit::CheckFailed, message).with_hint("`kvctl status` follows their repair"))
 }
 
 /// Starts rebuilding the differing replicas on `nodes`, and waits until they match the others.

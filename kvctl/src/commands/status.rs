@@ -13,12 +13,14 @@ use kvapi::changes::Recording;
 use kvapi::last_backup::LastBackup;
 use kvapi::overview::Overview;
 use kvapi::plans::{MoveStage, PlanPhase, PlanSummary};
+use kvapi::scrub::UnreadablePartition;
 use kvapi::warnings::Warning;
 use kvapi::{Alarm, Client, ClusterStatus, NodeCondition, NodeInfo, NodeStage, NodeStatus};
 use placement::NodeName;
 use serde::Serialize;
 
 use crate::commands::plan::bytes;
+use crate::commands::scrub::unreadable;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format, entry, unwrapped_entry};
@@ -60,6 +62,8 @@ struct Document<'a> {
     warnings: &'a [Warning],
     #[serde(skip_serializing_if = "Option::is_none")]
     balance: Option<&'a BalanceReport>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    unreadable: &'a [UnreadablePartition],
     /// The nodes at the endpoints, if the cluster is not bootstrapped yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     nodes: Vec<Surveyed<'a>>,
@@ -80,13 +84,27 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let client = globals.client();
     match overview::fetch(&client, false).await {
         Ok(report) if args.watch => watch::run(globals, client, report).await,
-        Ok(report) => print(globals, &report),
+        Ok(report) => print(globals, &report, &unreadable_partitions(&client, &report).await),
         Err(error) if error.is_not_initialised() => show_uninitialised(globals, &client).await,
         Err(error) => Err(error.into()),
     }
 }
 
-fn print(globals: &Globals, report: &Overview) -> Result<(), Failure> {
+/// The overview leaves these out, because they contain users' keys.
+async fn unreadable_partitions(client: &Client, report: &Overview) -> Vec<UnreadablePartition> {
+    let status = &report.cluster;
+    let is_damaged = |node: &NodeStatus| has_alarm(status, &node.name, AlarmKind::UnreadableData);
+    match status.nodes.iter().any(is_damaged) {
+        true => unreadable::fetch(client).await,
+        false => Vec::new(),
+    }
+}
+
+fn print(
+    globals: &Globals,
+    report: &Overview,
+    unreadable: &[UnreadablePartition],
+) -> Result<(), Failure> {
     let status = &report.cluster;
     match globals.output {
         Format::Json => output::json(&Document {
@@ -98,10 +116,14 @@ fn print(globals: &Globals, report: &Overview) -> Result<(), Failure> {
             alarms: &report.alarms,
             warnings: report.warnings.as_deref().unwrap_or_default(),
             balance: report.balance.as_ref(),
+            unreadable,
             nodes: Vec::new(),
             hint: status.hint.as_deref(),
         }),
-        Format::Table => output::text(&screen(globals, report)),
+        Format::Table => {
+            let ranges = unreadable.iter().map(|it| entry("unreadable", &unreadable::describe(it)));
+            output::text(&[screen(globals, report), ranges.collect()].concat())
+        }
     }
 }
 
@@ -398,6 +420,7 @@ async fn show_uninitialised(globals: &Globals, client: &Client) -> Result<(), Fa
         let nodes = nodes.collect();
         let hint = Some(hint.as_str());
         return output::json(&Document {
+            unreadable: &[],
             initialised: false,
             cluster: None,
             usage: None,

@@ -10,5 +10,7 @@ pub mod registration;
 pub(crate) mod rejoin;
 pub mod scrub;
 pub mod seeds;
+pub(crate) mod set_aside;
 pub(crate) mod survey;
+pub mod unreadable;
 pub(crate) mod view_refresh;

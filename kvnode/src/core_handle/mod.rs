@@ -391,6 +391,8 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::DiskHeadroom(_)
         | Event::DataUnreadable { .. }
         | Event::ReplaceData { .. }
+        | Event::DiscardUnreadable { .. }
+        | Event::RebuildEnded { .. }
         | Event::WallClock { .. }
         | Event::ShardMessage { .. }
         | Event::Hold(_) => None,

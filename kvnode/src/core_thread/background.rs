@@ -7,7 +7,7 @@
 //! - `bulk`: measuring snapshots, sweeping old generations and reclaiming space.
 //! - `repair`: digests that a repair is waiting for. The other digests pause meanwhile.
 //! - `verify`: digests that other moves are waiting for.
-//! - `scrub`: deferred digests.
+//! - `scrub`: deferred digests, and the verification of their partitions' files.
 //! - `compactor` and `log-compactor`: the compactions of data and of Raft logs that RocksDB does
 //!   not start automatically.
 //!
@@ -343,7 +343,7 @@ impl WorkerContext {
             Some(_) if !self.is_digest_wanted(request) => return,
             Some(bits) => {
                 let is_wanted = || !self.is_stopping() && self.is_digest_wanted(request);
-                let pace = |bytes: usize| {
+                let mut pace = |bytes: usize| {
                     match request.priority {
                         Priority::Scrub => self.core.pacer().pace_thread(bytes as u64, is_wanted),
                         Priority::Repair | Priority::Move => {
@@ -356,6 +356,10 @@ impl WorkerContext {
                     if is_wanted() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 };
 
+                if request.priority == Priority::Scrub {
+                    self.database.verify_files(partition, &mut pace);
+                }
+
                 match request.point.partition_digest(partition, generation, state, bits, pace) {
                     Ok(None) => return,
                     Ok(Some(digest)) if self.corrupt_digest => {
@@ -363,10 +367,10 @@ impl WorkerContext {
                     }
                     Ok(digest) => digest,
                     Err(error) => {
-                        self.core.deliver_blocking(Event::DataUnreadable {
-                            group,
-                            reason: chain(&error),
-                        });
+                        let reason = chain(&error);
+                        if !self.database.is_damage_elsewhere(&reason, (partition, generation)) {
+                            self.core.deliver_blocking(Event::DataUnreadable { group, reason });
+                        }
                         None
                     }
                 }

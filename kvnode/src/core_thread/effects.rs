@@ -163,6 +163,7 @@ impl Executor {
             Effect::ReceiveSnapshot { group, manifest, generation } => {
                 self.snapshots.receive(group, manifest, generation);
             }
+            Effect::Rebuild(task) => self.snapshots.rebuild(*task),
             Effect::SweepGeneration { partition, generation } => {
                 self.snapshots.cancel(GroupId::of_partition(partition), generation);
                 self.background.start(Job::SweepGeneration { partition, generation });

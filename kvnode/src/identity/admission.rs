@@ -104,18 +104,31 @@ impl AdmissionPermit {
     }
 }
 
-/// Reads a note file. Peers reject a node that has lost its `STARTS`, so a corrupt file can be
-/// treated as missing.
-pub(crate) fn read_note<T: DeserializeOwned + Default>(
-    note: SidecarFile,
-    directory: &Path,
-) -> io::Result<T> {
-    match note.read(directory) {
+impl Starts {
+    /// Reads the later copy of the file. Peers reject a node that has lost both.
+    pub(crate) fn read(directory: &Path) -> io::Result<Self> {
+        let copies = read_copies::<Self>(SidecarFile::Starts, directory)?.into_iter();
+        // Of two that are equally old, the first was written last.
+        Ok(copies.rev().max_by_key(|starts| starts.lineage.age()).unwrap_or_default())
+    }
+}
+
+/// Reads each peer's latest incarnation from the copies of the file `PEERS`.
+fn read_admitted(directory: &Path) -> io::Result<BTreeMap<NodeId, Admitted>> {
+    let copies = read_copies::<BTreeMap<NodeId, Admitted>>(SidecarFile::Peers, directory)?;
+    let mut peers: Vec<_> = copies.into_iter().rev().flatten().collect();
+    peers.sort_by_key(|(_, peer)| (peer.incarnation.declared_ms, peer.incarnation.start));
+    Ok(peers.into_iter().collect())
+}
+
+/// Reads the valid copies of a file. Corrupt ones count as missing.
+fn read_copies<T: DeserializeOwned>(file: SidecarFile, directory: &Path) -> io::Result<Vec<T>> {
+    match file.read_copies(directory) {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             tracing::warn!("{error}, and is ignored");
-            Ok(T::default())
+            Ok(Vec::new())
         }
-        read => read.map(Option::unwrap_or_default),
+        read => read,
     }
 }
 
@@ -133,8 +146,8 @@ impl Admissions {
         core: Box<dyn CoreInbox>,
         alarms: Alarms,
     ) -> io::Result<Self> {
-        let starts = read_note(SidecarFile::Starts, directory)?;
-        let admitted = read_note(SidecarFile::Peers, directory)?;
+        let starts = Starts::read(directory)?;
+        let admitted = read_admitted(directory)?;
         Ok(Self::new(
             Some(Backing { directory: directory.to_owned(), core }),
             starts,

@@ -125,6 +125,21 @@ impl Node {
         result.map_err(|_| RequestError::OutcomeUnknown)
     }
 
+    /// Makes a node give up the rows of a partition that no replica can read.
+    pub(crate) async fn discard_unreadable(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        if node == self.id() {
+            self.router.store().discard_unreadable(partition).await;
+            return Ok(());
+        }
+        let request = PeerRequest::DiscardUnreadable { partition };
+        self.execute_on(node, request, deadline).await.map_err(|_| RequestError::OutcomeUnknown)
+    }
+
     /// Sends a request whose only successful response is `Done`.
     async fn execute_on(
         &self,

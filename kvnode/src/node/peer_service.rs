@@ -267,6 +267,18 @@ impl PeerService for PeerHandler {
             PeerRequest::SupportedLevel => {
                 responder.respond(PeerResponse::SupportedLevel(Level::NEWEST.get()));
             }
+            PeerRequest::ReadRows { partition, range } => {
+                let database = self.router.store().database.clone();
+                tokio::spawn(
+                    self.snapshots.clone().serve_rows(database, partition, range, responder),
+                );
+            }
+            PeerRequest::DiscardUnreadable { partition } => {
+                self.respond_async(responder, async move |store| {
+                    store.discard_unreadable(partition).await;
+                    PeerResponse::Done
+                })
+            }
             PeerRequest::SnapshotChunk { group, id, number } => {
                 tokio::spawn(self.snapshots.clone().serve(from, group, id, number, responder));
             }

@@ -317,6 +317,15 @@ impl AdminService for NodeService {
         Box::pin(async move { self.node.replace_data(node, partitions, deadline).await })
     }
 
+    fn discard_unreadable(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move { self.node.discard_unreadable(node, partition, deadline).await })
+    }
+
     fn compaction(
         &self,
         node: NodeId,

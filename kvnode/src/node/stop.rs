@@ -71,6 +71,8 @@ impl Node {
             threads.into_iter().for_each(|thread| drop(thread.join()));
             if let Err(error) = database.sync() {
                 tracing::error!(%error, "the final sync failed");
+            } else {
+                database.sync_and_mark();
             }
 
             if database.should_flush_before_stop() {

@@ -8,6 +8,7 @@ use super::Node;
 use super::credentials::maintain_credentials;
 use super::housekeeping::{await_readiness, share_rate_limits, tick_admission};
 use crate::control::eviction::Evictor;
+use crate::control::set_aside::SetAsideKeeper;
 
 /// Tasks that are aborted when the node is dropped.
 #[derive(Debug, Default)]
@@ -47,6 +48,14 @@ impl Node {
             alarms: alarms.clone(),
         };
         tasks.spawn(evictor.run());
+
+        let keeper = SetAsideKeeper {
+            data_dir: self.database.path().to_owned(),
+            view: view.clone(),
+            reporter: reporter.clone(),
+            alarms: alarms.clone(),
+        };
+        tasks.spawn(keeper.run());
 
         if let Some(credentials) = self.local.credentials().cloned() {
             let router = Arc::clone(router);

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Error, change_error, lock, print_line};
-use crate::identity::admission::{Starts, read_note};
+use crate::identity::admission::Starts;
 use crate::transport::FORGOTTEN_DOMAIN;
 
 /// Turn copied data directories into a separate cluster
@@ -76,8 +76,7 @@ fn change(directory: &Path, id: ClusterId) -> Result<(), Error> {
     let change_failed = change_error(directory);
     // Update the notes first, because a second run skips a directory that has the new ID. With its
     // record of starts cleared, a directory that still has the old ID is rejected by its old peers.
-    let Starts { decisions, .. } =
-        read_note(SidecarFile::Starts, directory).map_err(&change_failed)?;
+    let Starts { decisions, .. } = Starts::read(directory).map_err(&change_failed)?;
     SidecarFile::Starts
         .write(directory, &Starts { decisions, ..Starts::default() })
         .map_err(&change_failed)?;

@@ -7,7 +7,7 @@ use kvcore::identity::{Fence, IdentityConflict};
 use storage::SidecarFile;
 
 use super::{Error, change_error, lock, print_line};
-use crate::identity::admission::{Fenced, Starts, read_note};
+use crate::identity::admission::{Fenced, Starts};
 use crate::runtime::clock;
 
 /// Let a fenced node start again
@@ -37,7 +37,7 @@ pub(super) fn run(Args { directory, discard, yes }: &Args) -> Result<(), Error> 
         return Ok(());
     };
 
-    let mut starts: Starts = read_note(SidecarFile::Starts, directory).map_err(&change_failed)?;
+    let mut starts: Starts = Starts::read(directory).map_err(&change_failed)?;
     let usage = |advice: &str| Err(Error::Usage(format!("{reason}. {advice}")));
     if *discard && !starts.decisions.discard(&fence) {
         return usage("--discard applies only to replicas that a recovery did not include");

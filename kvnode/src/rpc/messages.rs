@@ -13,6 +13,7 @@ use kvcore::identity::Fence;
 use kvcore::log_summary::Anchor;
 use kvcore::partition::transaction::{CutId, Holder, TransactionId};
 use kvcore::partition::{Command, Prefixes, WriteOutcome};
+use kvcore::rebuild::{RowRange, SourcePage};
 use kvcore::report::NodeReport;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Overload, Rejection, Revision, SnapshotId};
@@ -188,6 +189,10 @@ pub enum PeerRequest {
     ReadExcerpt { partition: PartitionId, key: Bytes, wanted: Wanted },
     /// An operator's query. Since feature level 17.
     Diagnose(DiagnosticQuery),
+    /// Return the first page of these rows that the receiver's replica can read. Since feature level 18.
+    ReadRows { partition: PartitionId, range: RowRange },
+    /// Give up the rows of the receiver's replica that no replica can read. Since feature level 18.
+    DiscardUnreadable { partition: PartitionId },
 }
 
 /// The response to a [`PeerRequest`].
@@ -285,6 +290,8 @@ pub enum PeerResponse {
     Excerpt(Option<Excerpt<Bytes>>),
     /// The response to an operator's query. Since feature level 17.
     Diagnostic(Diagnostic),
+    /// A page for a rebuild, or `None` if no rows can be trusted. Since feature level 18.
+    Rows(Option<Box<SourcePage>>),
 }
 
 /// A node's identity.
@@ -309,6 +316,9 @@ impl PeerRequest {
                 Self::Transact { partition: _, transaction } => transaction.size(),
                 Self::ReadPart { partition: _, key, read } => key.len() + read.size(),
                 Self::Diagnose(query) => query.size(),
+                Self::ReadRows { partition: _, range } => {
+                    range.from.key().len() + range.to.key().len()
+                }
                 Self::WaitForLock { partition: _, wait } => wait.key.len(),
                 Self::ReadKeys { partition: _, read } => read.size(),
                 Self::ReadSnapshot { partition: _, request } => request.size(),
@@ -336,6 +346,7 @@ impl PeerRequest {
                 | Self::RetainCut { .. }
                 | Self::Wounded(_)
                 | Self::IsUncommitted(_)
+                | Self::DiscardUnreadable { .. }
                 | Self::SupportedLevel => 512,
                 Self::RecoverGroup0 { evicted } => 16 * evicted.len(),
                 Self::ReplaceData { partitions }
@@ -426,6 +437,9 @@ impl PeerResponse {
                 Self::Diagnostic(diagnostic) => diagnostic.size(),
                 Self::Part(reply) => reply.value_bytes(),
                 Self::Chunk(bytes) => bytes.len(),
+                Self::Rows(read) => {
+                    read.as_ref().map_or(0, |it| it.page.bytes() + 16 * it.page.rows.len())
+                }
                 Self::Transacted(verdict) => verdict.size(),
                 Self::Replies(replies) => {
                     replies.iter().flatten().map(|reply| 16 + reply.value_bytes()).sum()

@@ -10,6 +10,7 @@ mod disk;
 mod limits;
 mod memory;
 mod queues;
+mod rebuild;
 mod receive;
 mod serve;
 mod stalled;

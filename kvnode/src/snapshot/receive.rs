@@ -16,6 +16,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use kvcore::cluster::{Health, TransferLimits};
 use kvcore::message::TransferFailure;
+use kvcore::rebuild::Task;
 use kvcore::snapshot::SnapshotManifest;
 use kvcore::{Event, Generation, GroupId, Rejection, SnapshotId};
 use metrics::{counter, gauge};
@@ -31,6 +32,7 @@ use super::disk::{DiskClaims, disk_bytes_left};
 use super::limits::{Slots, voter_limits};
 use super::memory::chunk_memory;
 use super::queues::SourceQueues;
+use super::rebuild::Rebuilds;
 use super::stalled::StalledSources;
 use super::throttle::{Direction, Throttle};
 use crate::core_handle::CoreHandle;
@@ -75,6 +77,7 @@ pub(crate) struct ReceiverParts {
 #[derive(Debug)]
 pub(crate) struct SnapshotReceiver {
     fetcher: Fetcher,
+    rebuilds: Rebuilds,
     runtime: Handle,
     running: HashMap<GroupId, (Generation, AbortHandle)>,
 }
@@ -198,13 +201,15 @@ impl SnapshotReceiver {
             failures: LogOnce::default(),
             parts,
         };
-        Self { fetcher, runtime: Handle::current(), running: HashMap::new() }
+        let rebuilds = Rebuilds::new(fetcher.parts.clone(), fetcher.claims.clone());
+        Self { fetcher, rebuilds, runtime: Handle::current(), running: HashMap::new() }
     }
 
     /// Creates a receiver for another shard, which shares the same budgets.
     pub fn for_another_shard(&self) -> Self {
         Self {
             fetcher: self.fetcher.clone(),
+            rebuilds: self.rebuilds.clone(),
             runtime: self.runtime.clone(),
             running: HashMap::new(),
         }
@@ -212,11 +217,8 @@ impl SnapshotReceiver {
 
     /// Starts a transfer, and aborts any earlier transfer of the same group.
     pub fn receive(&mut self, group: GroupId, manifest: SnapshotManifest, generation: Generation) {
-        if let Some((_, earlier)) = self.running.remove(&group) {
-            earlier.abort();
-        }
         let fetcher = self.fetcher.clone();
-        let task = self.runtime.spawn(async move {
+        self.start(group, generation, async move {
             let source = manifest.source;
             let result = Box::pin(fetcher.run(group, manifest, generation)).await;
             fetcher.log_result(group, source, result.as_ref().err());
@@ -224,6 +226,24 @@ impl SnapshotReceiver {
             let event = Event::SnapshotReceived { group, generation, outcome };
             fetcher.parts.core.deliver(event).await;
         });
+    }
+
+    /// Starts a rebuild, and aborts any earlier transfer of the same group.
+    pub fn rebuild(&mut self, task: Task) {
+        let group = GroupId::of_partition(task.partition);
+        self.start(group, task.generation, self.rebuilds.clone().run(task));
+    }
+
+    fn start(
+        &mut self,
+        group: GroupId,
+        generation: Generation,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
+        if let Some((_, earlier)) = self.running.remove(&group) {
+            earlier.abort();
+        }
+        let task = self.runtime.spawn(work);
         self.running.retain(|_, (_, task)| !task.is_finished());
         self.running.insert(group, (generation, task.abort_handle()));
     }
@@ -520,7 +540,7 @@ impl Fetcher {
 }
 
 /// Fails if the disk has reached its reserve.
-fn reject_full_disk(disk: &DiskGuard) -> Result<(), ReceiveError> {
+pub(super) fn reject_full_disk(disk: &DiskGuard) -> Result<(), ReceiveError> {
     match disk.has_space_for(0).map_err(ReceiveError::DiskUnknown)? {
         true => Ok(()),
         false => Err(ReceiveError::DiskFull),

@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::cluster::TransferLimits;
+use kvcore::rebuild::RowRange;
 use kvcore::{Event, GroupId, Rejection, SnapshotId};
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
-use placement::NodeId;
-use storage::chain;
+use placement::{NodeId, PartitionId};
 use storage::snapshot::{ChunkError, Snapshots};
+use storage::{Database, ReadRowsError, chain};
 use tokio::sync::watch;
 
 use super::limits::voter_limits;
@@ -170,6 +171,34 @@ impl SnapshotSource {
                 responder.reject(Rejection::NoSnapshot);
                 self.snapshots.discard(id);
                 self.core.deliver(Event::DataUnreadable { group, reason: chain(&error) }).await;
+            }
+            Err(_stopping) => responder.reject(Rejection::ShuttingDown),
+        }
+    }
+
+    /// Responds with the rows that a replica can read, for another node's rebuild.
+    pub async fn serve_rows(
+        self,
+        database: Database,
+        partition: PartitionId,
+        range: RowRange,
+        responder: Responder,
+    ) {
+        let mut reserved = self.memory.reserve_in_order(TYPICAL_CHUNK_BYTES).await;
+        match self.threads.run(move || database.readable_rows(partition, &range)).await {
+            Ok(Ok(read)) => {
+                let sent = read.page.bytes();
+                reserved.cover(sent);
+                counter!("ringkv_snapshot_sent_bytes_total").increment(sent as u64);
+                responder.respond(PeerResponse::Rows(Some(Box::new(read))));
+                self.core.pacer().pace_transfer(sent as u64).await;
+            }
+            Ok(Err(ReadRowsError::NoReplica | ReadRowsError::Untrusted)) => {
+                responder.respond(PeerResponse::Rows(None));
+            }
+            Ok(Err(error @ (ReadRowsError::Engine(_) | ReadRowsError::Storage(_)))) => {
+                tracing::debug!(%partition, "cannot read rows for a rebuild: {}", chain(&error));
+                responder.reject(Rejection::NotNow);
             }
             Err(_stopping) => responder.reject(Rejection::ShuttingDown),
         }

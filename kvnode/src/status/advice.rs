@@ -7,8 +7,10 @@ use kvapi::upkeep::TimingStatus;
 use kvcore::Level;
 use kvcore::cluster::{Health, returned_node};
 use kvcore::decisions::links::{Links, witness};
+use kvcore::decisions::survey::Survey;
+use kvcore::decisions::unreadable::stuck_partitions;
 use kvcore::health::Sickness;
-use kvcore::report::Reports;
+use kvcore::report::{RaftReport, Reports};
 use migration::{AbortReason, Move, Obstacle, Phase, Plan, PlanKind, Stage};
 use placement::{Change, NodeId, NodeName, NodeState, Redundancy};
 
@@ -81,7 +83,9 @@ pub fn next_step(
     alarm(AlarmKind::DataLeftOut.code())
         .or_else(|| reconnect(view, nodes, reports))
         .or_else(|| super::warnings::old_releases(view, reports))
+        .or_else(|| confirm_logs(view, nodes, availability, reports))
         .or_else(|| restart(view, nodes, availability, reports))
+        .or_else(|| give_up_unreadable(reports))
         .or_else(|| availability.without_majority.iter().any(is_lost).then(lost))
         .or_else(|| nodes.iter().find_map(|node| join_again(view, node.id)))
         .or_else(|| fix_network(view, reports))
@@ -255,11 +259,15 @@ fn restart(
     let is_displaced = is_displaced(reports, first.id);
     Some(match first.stage {
         // Nothing else helps until a majority is back.
-        _ if availability.partitions_without_leader > availability.partitions_electing
+        _ if availability.partitions_without_leader
+            > availability.partitions_electing + unreadable_partitions(view, reports)
             || !availability.can_change_membership =>
         {
             let disks = if down.len() == 1 { "its disk is" } else { "their disks are" };
             format!("{start}; if {disks} lost, `kvctl recover`")
+        }
+        _ if unreadable_partitions(view, reports) > 0 || !stuck_partitions(reports).is_empty() => {
+            format!("{start}: the running replicas of some partitions are damaged")
         }
         _ if down.len() == 1 && view.state.maintenance.contains(&first.id) => format!(
             "{name} is in maintenance: when you are done, start it and run `kvctl node \
@@ -296,6 +304,47 @@ fn restart(
         ),
         _ if can_remove(view, first.id) => format!("{start}, or remove it: `kvctl remove {name}`"),
         _ => start,
+    })
+}
+
+/// Returns the number of partitions that have a majority, but only damaged replicas.
+fn unreadable_partitions(view: &View, reports: &Reports) -> u32 {
+    if !reports.values().flat_map(|report| &report.replicas).any(|it| it.raft.is_damaged) {
+        return 0;
+    }
+    let is_live = |node| reports.contains_key(&node);
+    Survey { state: &view.state, reports, is_live }.partitions().unreadable
+}
+
+/// Advice if all replicas of a partition are running, and none can read some of its keys.
+fn give_up_unreadable(reports: &Reports) -> Option<String> {
+    let partition = *stuck_partitions(reports).keys().next()?;
+    Some(format!(
+        "no replica can read some keys of partition {partition}: copy the data directories, run `kvctl \
+         scrub --discard-unreadable {partition}`, then restore the lost keys with `kvctl undo`"
+    ))
+}
+
+/// Advice if a node cannot vote, because its log may be incomplete and other voters are down.
+fn confirm_logs(
+    view: &View,
+    nodes: &[NodeStatus],
+    availability: &AvailabilityStatus,
+    reports: &Reports,
+) -> Option<String> {
+    let is_waiting = |raft: &RaftReport| raft.is_log_in_doubt && raft.leader.is_none();
+    let (waiting, _) = reports.iter().find(|(_, report)| {
+        report.replicas.iter().map(|it| &it.raft).chain(&report.cluster_group).any(is_waiting)
+    })?;
+
+    let down: Vec<_> = nodes.iter().filter(is_down).map(|node| &node.name).collect();
+    let name = name_of(view, *waiting);
+    (!availability.is_full && !down.is_empty()).then(|| {
+        format!(
+            "restart {}, because {name} may have lost writes and cannot vote; if that is impossible, \
+             stop {name} and run `kvctl recover`",
+            all_of(down)
+        )
     })
 }
 

@@ -103,6 +103,9 @@ fn now(
             let verb = if lost == 1 { "is" } else { "are" };
             (format!("{lost} of {all} partitions {verb} electing a leader"), "; ")
         }
+        lost if lost == partitions.unreadable => {
+            (format!("{lost} of {all} partitions: every running replica is damaged"), "; ")
+        }
         lost => {
             let verb = if lost == 1 { "has" } else { "have" };
             (format!("{lost} of {all} partitions {verb} no leader"), ": ")
@@ -120,7 +123,11 @@ fn now(
         format!("{} {} stalled", all_of(&stalled), if stalled.len() == 1 { "is" } else { "are" })
     });
 
-    let causes: Vec<String> = are_down.into_iter().chain(are_stalled).collect();
+    let damaged = partitions.damaged_by_node.iter().map(|(node, replicas)| {
+        format!("{} has {}", name_of(view, *node), count(*replicas, "damaged replica"))
+    });
+
+    let causes: Vec<String> = are_down.into_iter().chain(are_stalled).chain(damaged).collect();
     if causes.is_empty() { text } else { format!("{text}{cause}{}", causes.join("; ")) }
 }
 

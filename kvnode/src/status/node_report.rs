@@ -65,16 +65,11 @@ pub(crate) struct ReporterParts {
 struct DiskUsage {
     space: Option<DiskSpace>,
     sizes: BTreeMap<PartitionId, ReplicaSize>,
-    damaged_files: Vec<String>,
 }
 
 impl Reporter {
     pub(crate) fn new(parts: ReporterParts) -> Self {
-        let usage = DiskUsage {
-            space: parts.disk.space().ok(),
-            sizes: BTreeMap::new(),
-            damaged_files: parts.database.damaged_files(),
-        };
+        let usage = DiskUsage { space: parts.disk.space().ok(), sizes: BTreeMap::new() };
         let disk_usage = Arc::new(ArcSwap::from_pointee(usage));
         Self {
             parts,
@@ -191,7 +186,6 @@ impl Reporter {
         self.disk_usage.store(Arc::new(DiskUsage {
             space: self.parts.disk.space().ok(),
             sizes: sizes.collect(),
-            damaged_files: self.parts.database.damaged_files(),
         }));
     }
 
@@ -344,12 +338,22 @@ impl Reporter {
     fn alarms(&self) -> Vec<AlarmReport> {
         let alarms = &self.parts.alarms;
         alarms.set_condition(AlarmKind::UnreadableData, self.damaged_files());
+        for finding in self.parts.database.take_findings() {
+            alarms.notice(AlarmKind::DiskDamage, finding);
+        }
         alarms.set_condition(AlarmKind::DiskFull, self.lack_of_space());
         alarms.reports()
     }
 
     fn damaged_files(&self) -> Option<String> {
-        let damaged = &self.disk_usage.load().damaged_files;
+        if let Some(file) = self.parts.database.irreplaceable_file() {
+            return Some(format!(
+                "the file {file} with Raft logs or votes is damaged, and compactions are paused: \
+                 replace this node, using a new, empty data directory"
+            ));
+        }
+
+        let damaged = self.parts.database.damaged_files();
         let is_reported = self
             .parts
             .alarms
@@ -359,8 +363,8 @@ impl Reporter {
 
         (!damaged.is_empty() && !is_reported).then(|| {
             format!(
-                "a corrupt file is still in use, and compactions are paused: replace this node, \
-                 using a new, empty data directory ({})",
+                "damaged files stay in use until their replicas are rebuilt, and older backups, \
+                 scrubs and transfers have ended ({})",
                 damaged.join(", "),
             )
         })

@@ -55,6 +55,9 @@ const TAG_INSTALLATION_REQUEST: u8 = 19;
 const TAG_INSTALLATION: u8 = 20;
 const TAG_DIGEST_QUERY: u8 = 21;
 const TAG_DIGEST_GONE: u8 = 22;
+const TAG_COMPARISON_REQUEST: u8 = 23;
+const TAG_REPLICA_QUERY: u8 = 24;
+const TAG_REPLICA_STATE: u8 = 25;
 
 /// The reason why a frame body is invalid.
 #[derive(Debug, Error)]
@@ -97,7 +100,10 @@ pub fn message_size(message: &PeerMessage) -> usize {
             | PeerMessage::Installation { .. }
             | PeerMessage::DigestQuery { .. }
             | PeerMessage::DigestGone { .. }
+            | PeerMessage::ComparisonRequest { .. }
+            | PeerMessage::ReplicaQuery { .. }
             | PeerMessage::Orphan { .. } => 0,
+            PeerMessage::ReplicaState { group: _, state } => size_of_val(&**state),
             PeerMessage::LogSummary { log_summary: summary, .. } => {
                 size_of_val(&summary.term_ranges[..])
             }
@@ -151,6 +157,9 @@ pub fn message_items(message: &PeerMessage) -> usize {
         | PeerMessage::Installation { .. }
         | PeerMessage::DigestQuery { .. }
         | PeerMessage::DigestGone { .. }
+        | PeerMessage::ComparisonRequest { .. }
+        | PeerMessage::ReplicaQuery { .. }
+        | PeerMessage::ReplicaState { .. }
         | PeerMessage::Orphan { .. } => 1,
         PeerMessage::SleepHeartbeat(beat) => 1 + beat.asleep.len(),
         PeerMessage::Report(reports) => 1 + reports.len(),
@@ -195,14 +204,21 @@ pub fn append_message(body: &mut Vec<u8>, message: &PeerMessage) {
             append_value(body, TAG_SNAPSHOT_PROGRESS, &(group, replica, progress));
         }
         PeerMessage::Report(reports) => append_value(body, TAG_REPORT, reports),
-        PeerMessage::Digest { group, replica, index, digest, generation } => {
-            append_value(body, TAG_DIGEST, &(group, replica, index, digest, generation));
+        PeerMessage::Digest { group, replica, index, digest, origin } => {
+            append_value(body, TAG_DIGEST, &(group, replica, index, digest, origin));
         }
         PeerMessage::DigestQuery { group, index } => {
             append_value(body, TAG_DIGEST_QUERY, &(group, index));
         }
         PeerMessage::DigestGone { group, replica, index } => {
             append_value(body, TAG_DIGEST_GONE, &(group, replica, index));
+        }
+        PeerMessage::ComparisonRequest { group } => {
+            append_value(body, TAG_COMPARISON_REQUEST, group);
+        }
+        PeerMessage::ReplicaQuery { group } => append_value(body, TAG_REPLICA_QUERY, group),
+        PeerMessage::ReplicaState { group, state } => {
+            append_value(body, TAG_REPLICA_STATE, &(group, state));
         }
         PeerMessage::InstallationRequest { group } => {
             append_value(body, TAG_INSTALLATION_REQUEST, group)
@@ -294,8 +310,8 @@ fn parse_message(tag: u8, group: GroupId, bytes: &[u8]) -> Result<PeerMessage, B
         }
         TAG_REPORT => Ok(PeerMessage::Report(codec::decode::<Vec<GroupReport>>(bytes)?)),
         TAG_DIGEST => {
-            let (group, replica, index, digest, generation) = codec::decode(bytes)?;
-            Ok(PeerMessage::Digest { group, replica, index, digest, generation })
+            let (group, replica, index, digest, origin) = codec::decode(bytes)?;
+            Ok(PeerMessage::Digest { group, replica, index, digest, origin })
         }
         TAG_DIGEST_QUERY => {
             let (group, index) = codec::decode(bytes)?;
@@ -304,6 +320,14 @@ fn parse_message(tag: u8, group: GroupId, bytes: &[u8]) -> Result<PeerMessage, B
         TAG_DIGEST_GONE => {
             let (group, replica, index) = codec::decode(bytes)?;
             Ok(PeerMessage::DigestGone { group, replica, index })
+        }
+        TAG_COMPARISON_REQUEST => {
+            Ok(PeerMessage::ComparisonRequest { group: codec::decode(bytes)? })
+        }
+        TAG_REPLICA_QUERY => Ok(PeerMessage::ReplicaQuery { group: codec::decode(bytes)? }),
+        TAG_REPLICA_STATE => {
+            let (group, state) = codec::decode(bytes)?;
+            Ok(PeerMessage::ReplicaState { group, state })
         }
         TAG_INSTALLATION_REQUEST => {
             Ok(PeerMessage::InstallationRequest { group: codec::decode(bytes)? })

@@ -15,7 +15,7 @@ pub struct StillNeeded {
     pub partitions: usize,
     /// The other nodes of those partitions that are down, are stalled or did not report.
     pub missing: Vec<NodeName>,
-    /// The nodes that are up, but behind.
+    /// The nodes that are up, but behind or damaged.
     pub behind: Vec<NodeName>,
     /// The nodes that are up, but cannot reach each other.
     pub cut: Vec<NodeName>,
@@ -92,6 +92,8 @@ fn current_replicas(first: &Reports, latest: &Reports) -> BTreeSet<(PartitionId,
         // A restarted replica can neither vote nor take over leadership until its leader has
         // contacted it.
         !it.raft.is_set_aside
+            && !it.raft.is_damaged
+            && !it.raft.is_log_in_doubt
             && (it.raft.leader.is_some() || !led.contains(&it.partition))
             && committed.get(&it.partition).is_some_and(|at| it.raft.applied >= *at)
     });

@@ -16,3 +16,4 @@ pub mod targets;
 
 #[cfg(test)]
 mod tests;
+pub mod unreadable;

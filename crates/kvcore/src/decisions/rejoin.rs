@@ -1,15 +1,17 @@
 //! Decides how a node that rejoins automatically regains its place in the ring.
 //!
 //! Such a node proposes its own plan, which group 0 checks like any other. An evicted node first
-//! discards its data and starts with a new identity.
+//! discards its data and starts with a new identity. A node with a corrupt store keeps its files until
+//! its replacement is complete.
 
 use std::collections::BTreeSet;
 
 use migration::{AbortReason, Phase, Plan, PlanId};
-use placement::{Change, NodeId, NodeSpec, PartitionId};
+use placement::{Change, NodeId, NodeName, NodeSpec, PartitionId};
 use thiserror::Error;
 
 use super::eviction::{Attempt, can_rebuild, repair_changes};
+use super::survey::Survey;
 use crate::cluster::{ClusterState, Recovery};
 use crate::ids::ReplicaId;
 use crate::level::Level;
@@ -100,6 +102,86 @@ fn has_turned_away(plan: &Plan, node: NodeId) -> bool {
     is_named && !matches!(reason, AbortReason::Superseded(_))
 }
 
+/// The reason why a node with a corrupt store does not become its own replacement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum ReplacementObstacle {
+    #[error("the cluster's upgrade is not finished")]
+    LevelTooLow,
+    #[error("the cluster has no member of its name")]
+    NotAMember,
+    #[error("a recovery has left it out, and may lack its writes")]
+    Recovered,
+    #[error("the membership service has no majority without it")]
+    MembershipNeedsIt,
+    #[error("some partitions have no majority, or no intact replica, without it")]
+    PartitionsNeedIt,
+}
+
+impl ReplacementObstacle {
+    /// Returns whether waiting for other nodes does not help.
+    #[must_use]
+    pub fn is_permanent(self) -> bool {
+        match self {
+            Self::LevelTooLow | Self::NotAMember | Self::Recovered => true,
+            Self::MembershipNeedsIt | Self::PartitionsNeedIt => false,
+        }
+    }
+}
+
+/// Checks that the cluster can do without the store of the node `name`, and returns that node's ID.
+/// `state` must be confirmed by group 0, and `reports` must be fresh.
+///
+/// # Errors
+/// Returns the first obstacle.
+pub fn check_self_replacement(
+    state: &ClusterState,
+    name: &NodeName,
+    reports: &Reports,
+) -> Result<NodeId, ReplacementObstacle> {
+    if state.level < Level::DISK_REPAIR {
+        return Err(ReplacementObstacle::LevelTooLow);
+    }
+
+    let evicted = state.departed.iter().filter(|(_, it)| it.is_evicted && it.name == *name);
+    let last_evicted = evicted.max_by_key(|(_, departure)| departure.epoch).map(|(node, _)| *node);
+    let registered = state.node_named(name).map(|record| record.registration.id);
+    let former = registered.or(last_evicted).ok_or(ReplacementObstacle::NotAMember)?;
+    if is_left_out(state, former) {
+        return Err(ReplacementObstacle::Recovered);
+    }
+
+    let is_live = |node: NodeId| node != former && reports.contains_key(&node);
+    let survey = Survey { state, reports, is_live };
+    if survey.cluster_group().without_majority() > 0 {
+        return Err(ReplacementObstacle::MembershipNeedsIt);
+    }
+    let partitions = survey.partitions();
+    if partitions.without_majority() > 0 || partitions.unreadable > 0 {
+        return Err(ReplacementObstacle::PartitionsNeedIt);
+    }
+    Ok(former)
+}
+
+fn is_left_out(state: &ClusterState, node: NodeId) -> bool {
+    state.recoveries.iter().any(|recovery| recovery.lost_nodes.contains_key(&node))
+}
+
+/// Checks that the corrupt store of the node `former` may be deleted (I9). Its partitions are unknown,
+/// so all must be healthy.
+///
+/// # Errors
+/// Returns a permanent obstacle if there is one, and otherwise the first obstacle.
+pub fn check_deletion(
+    state: &ClusterState,
+    former: NodeId,
+    reports: &Reports,
+) -> Result<(), DiscardObstacle> {
+    if is_left_out(state, former) {
+        return Err(DiscardObstacle::Recovered);
+    }
+    check_replaced(state, former, state.ring.partition_bits().partitions(), reports)
+}
+
 /// The reason why an evicted node keeps its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum DiscardObstacle {
@@ -155,15 +237,27 @@ pub fn check_discard(
     if state.level < Level::REJOINS {
         return Err(DiscardObstacle::LevelTooLow);
     }
-    let is_former_voter = state.group0_former.iter().any(|member| member.node == this_node);
-    if !state.is_evicted(this_node) || state.is_needed(this_node) || is_former_voter {
+    if !state.is_evicted(this_node) {
         return Err(DiscardObstacle::StillMember);
     }
-    if let Some(mv) = state.open_moves().find(|mv| mv.lose.is_some_and(|it| it.node == this_node)) {
+    check_replaced(state, this_node, own.replicas.iter().map(|it| it.partition), reports)
+}
+
+/// Checks that no group counts on a node, and that these partitions are healthy.
+fn check_replaced(
+    state: &ClusterState,
+    node: NodeId,
+    mut partitions: impl Iterator<Item = PartitionId>,
+    reports: &Reports,
+) -> Result<(), DiscardObstacle> {
+    let is_former_voter = state.group0_former.iter().any(|member| member.node == node);
+    if state.is_needed(node) || is_former_voter {
+        return Err(DiscardObstacle::StillMember);
+    }
+    if let Some(mv) = state.open_moves().find(|mv| mv.lose.is_some_and(|it| it.node == node)) {
         return Err(DiscardObstacle::Unverified(mv.partition));
     }
 
-    let mut partitions = own.replicas.iter().map(|replica| replica.partition);
     match partitions.find(|partition| !are_owners_healthy(state, *partition, reports)) {
         Some(partition) => Err(DiscardObstacle::Unhealthy(partition)),
         None => Ok(()),
@@ -204,6 +298,7 @@ fn are_owners_healthy(state: &ClusterState, partition: PartitionId, reports: &Re
             && raft.term == leader.term
             && raft.difference.is_none()
             && !raft.is_set_aside
+            && !raft.is_damaged
     };
     replicas.iter().all(is_healthy)
 }

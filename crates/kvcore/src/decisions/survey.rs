@@ -89,7 +89,9 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
             let voters: Vec<Voter> = owners.iter().map(with_current_state).collect();
 
             let caught_up = |voter: &Voter| match voter.state {
-                VoterState::Behind => Voter { state: VoterState::Current, ..*voter },
+                VoterState::Behind | VoterState::Damaged => {
+                    Voter { state: VoterState::Current, ..*voter }
+                }
                 _ => *voter,
             };
             after.push(Group::of_voters(voters.iter().map(caught_up).collect::<Vec<_>>()));
@@ -220,6 +222,13 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         (self.is_live)(node) && !self.stall(node).is_some_and(Stall::stops_replication)
     }
 
+    /// Returns whether a replica cannot vote without a leader, because its log is in doubt and another
+    /// voter is down.
+    fn awaits_other_voters(&self, raft: &RaftReport) -> bool {
+        let mut voters = raft.voters.iter().chain(&raft.voters_outgoing);
+        raft.is_log_in_doubt && !voters.all(|node| self.replicates(*node))
+    }
+
     fn is_full(&self, node: NodeId) -> bool {
         self.reports.get(&node).is_some_and(|report| !report.disk_ok)
     }
@@ -262,6 +271,11 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
                 Some((_, raft)) if raft.is_set_aside || (raft.applied == 0 && !has_leader) => {
                     VoterState::Down
                 }
+                Some((_, raft)) if !has_leader && self.awaits_other_voters(raft) => {
+                    VoterState::Down
+                }
+                Some((_, raft)) if raft.is_damaged => VoterState::Damaged,
+                Some((_, raft)) if raft.is_log_in_doubt => VoterState::Behind,
                 Some((_, raft)) if is_behind(*node, raft) => VoterState::Behind,
                 _ if self.stall(*node).is_some() => VoterState::Behind,
                 None if self.reports.contains_key(node) => VoterState::Behind,

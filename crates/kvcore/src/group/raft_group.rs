@@ -63,13 +63,23 @@ enum DataHealth {
     /// No problem is known.
     #[default]
     Healthy,
-    /// Some data is unreadable or untrustworthy. The replica stops applying and serving, transfers
-    /// its leadership, and requests a snapshot. Its log and votes are in other files and remain
-    /// valid.
-    Damaged,
+    /// The replica stops serving, transfers its leadership, and requests a snapshot. Its log and
+    /// votes are in other files and remain valid.
+    Damaged(Damage),
     /// The log lacks entries up to this index that the node had acknowledged. The replica must not
     /// vote again.
     LostEntries(LogIndex),
+}
+
+/// What is wrong with a replica's data, in order of severity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Damage {
+    /// Some rows are unreadable.
+    Unreadable,
+    /// The next committed entry needs such a row.
+    BlocksApply,
+    /// Even the readable rows may be wrong.
+    Untrusted,
 }
 
 /// Statistics on a group's voters.
@@ -157,8 +167,8 @@ impl RaftGroup {
     }
 
     /// Marks the data as unreadable or untrustworthy, and closes the read gate.
-    pub fn mark_damaged(&mut self) {
-        self.health = DataHealth::Damaged;
+    pub fn mark_damaged(&mut self, damage: Damage) {
+        self.health = DataHealth::Damaged(self.damage().map_or(damage, |known| known.max(damage)));
         self.gate.close();
     }
 
@@ -254,12 +264,29 @@ impl RaftGroup {
 
     /// Returns whether the data is damaged, in which case another replica should lead.
     pub fn is_damaged(&self) -> bool {
-        self.health == DataHealth::Damaged
+        self.damage().is_some()
+    }
+
+    pub fn damage(&self) -> Option<Damage> {
+        match self.health {
+            DataHealth::Damaged(damage) => Some(damage),
+            DataHealth::Healthy | DataHealth::LostEntries(_) => None,
+        }
     }
 
     /// Returns whether the replica was set aside because its log contradicts its leader's.
     pub fn is_set_aside(&self) -> bool {
         self.log().record.is_set_aside
+    }
+
+    /// Returns whether the log may have lost entries that no leader has checked for yet.
+    pub fn is_log_in_doubt(&self) -> bool {
+        self.log().record.is_log_in_doubt
+    }
+
+    /// Returns whether this voter's data waits to be compared with the other replicas.
+    pub fn needs_comparison(&self) -> bool {
+        self.log().record.needs_comparison && self.configuration().is_voter(self.id)
     }
 
     /// Returns whether the message is a heartbeat that commits entries beyond the local log. A
@@ -300,36 +327,7 @@ impl RaftGroup {
         Err(StoreError { what: StoreError::LOST_ENTRIES, reason })
     }
 
-    /// Requests a snapshot from the leader if the data is damaged. Called repeatedly until the
-    /// snapshot arrives.
-    pub fn request_snapshot_if_damaged(&mut self) {
-        if self.is_damaged() && !self.is_leader() {
-            // raft-rs rejects the request while there is no leader or a snapshot is pending.
-            let _ = self.raw.request_snapshot();
-        }
-    }
-
-    /// Treats a follower as lacking the snapshot that is being sent to it. A damaged follower may
-    /// have the whole log, and its transfer would then look complete before it has begun. Lowering
-    /// the match index is safe, because a snapshot holds only committed entries.
-    pub fn note_snapshot_sent(&mut self, offer: &Message) {
-        let index = offer.get_snapshot().get_metadata().index;
-        if let Some(progress) = self.raw.raft.mut_prs().get_mut(offer.to) {
-            progress.matched = progress.matched.min(index.saturating_sub(1));
-        }
-    }
-
-    /// Ends a follower's request for a snapshot once it acknowledges the requested index. raft-rs
-    /// would send another snapshot. A follower that still needs one repeats its request.
-    pub fn end_snapshot_request(&mut self, follower: ReplicaId, acknowledged: LogIndex) {
-        if let Some(progress) = self.raw.raft.mut_prs().get_mut(follower.get())
-            && progress.pending_request_snapshot <= acknowledged.get()
-        {
-            progress.pending_request_snapshot = INVALID_INDEX;
-        }
-    }
-
-    /// Clears the damage after a snapshot has replaced all data.
+    /// Clears the damage after all data was replaced.
     pub fn data_replaced<R>(&mut self, turn: &mut Turn<'_, R>) {
         if self.is_damaged() {
             self.health = DataHealth::Healthy;

@@ -21,6 +21,12 @@ impl Lineage {
         Incarnation { declared_ms: self.declared_ms, start: self.ids.len() as u64, id: random }
     }
 
+    /// Returns a number pair that grows with every start and every declaration.
+    #[must_use]
+    pub fn age(&self) -> (u64, usize) {
+        (self.declared_ms, self.ids.len())
+    }
+
     /// Whether an incarnation is one of these starts.
     #[must_use]
     pub fn includes(&self, incarnation: Incarnation) -> bool {

@@ -156,9 +156,23 @@ impl<R> Parts<R> {
                 Some(replica) if replica.raft.is_set_aside() => {
                     self.host(group).wipe_replica(group, turn)
                 }
-                Some(replica) if group != GroupId::CLUSTER => replica.replace_data(turn),
+                Some(replica) if group != GroupId::CLUSTER => replica.distrust_data(turn),
                 Some(_) | None => {}
             },
+            Event::DiscardUnreadable { group } => {
+                let host = self.host(group);
+                let members = host.replicas.get(group).map(|it| &it.raft.configuration().members);
+                let nodes = members.into_iter().flatten().map(|member| member.node);
+                let evicted = nodes.filter(|node| host.is_evicted(*node)).collect();
+                if let Some(replica) = self.touch(group) {
+                    replica.rebuilder.allow_discard(evicted);
+                }
+            }
+            Event::RebuildEnded { group, generation, outcome } => {
+                if let Some(replica) = self.touch(group) {
+                    replica.rebuilder.attempt_ended(&replica.raft, generation, outcome, turn);
+                }
+            }
             Event::ShardMessage { shard: _, message } => self.receive(message, turn),
             event => self.control_event(event, turn),
         }
@@ -271,9 +285,9 @@ impl<R> Parts<R> {
                     it.verifier.installation_arrived(&it.raft, from, installation);
                 }
             }
-            PeerMessage::Digest { group, replica, index, digest, generation } => {
+            PeerMessage::Digest { group, replica, index, digest, origin } => {
                 if let Some(it) = self.touch(group) {
-                    it.verifier.note_generation(replica, index, generation);
+                    it.verifier.note_origin(replica, index, origin);
                     it.verifier.digest_arrived(
                         &it.raft,
                         &mut it.proposer,
@@ -294,6 +308,25 @@ impl<R> Parts<R> {
                     && it.raft.configuration().node_of(replica) == Some(from)
                 {
                     it.verifier.digest_gone(&it.raft, replica, index, turn);
+                }
+            }
+            PeerMessage::ComparisonRequest { group } => {
+                if let Some(it) = self.touch(group) {
+                    it.verifier.comparison_requested(&it.raft, from);
+                }
+            }
+            PeerMessage::ReplicaQuery { group } => {
+                if self.shard.host.may_communicate(from)
+                    && let Some(replica) = self.host(group).replicas.get(group)
+                {
+                    replica.report_state(from, turn);
+                }
+            }
+            PeerMessage::ReplicaState { group, state } => {
+                if self.shard.host.may_communicate(from)
+                    && let Some(replica) = self.touch(group)
+                {
+                    replica.state_reported(from, *state, turn);
                 }
             }
             PeerMessage::Destroy { group, replica, .. } => {

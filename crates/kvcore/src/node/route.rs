@@ -46,6 +46,8 @@ impl Shards {
             | Event::ExpiredFound { group, .. }
             | Event::TransferLeadership { group, .. }
             | Event::DataUnreadable { group, .. }
+            | Event::DiscardUnreadable { group }
+            | Event::RebuildEnded { group, .. }
             | Event::ReplaceData { group } => self.of(group),
             Event::Synced { sync } => self.of_sync(sync),
             Event::ConfirmSleeping { shard, .. } | Event::ShardMessage { shard, .. } => shard,
@@ -92,6 +94,9 @@ impl Shards {
             | PeerMessage::Digest { group, .. }
             | PeerMessage::DigestQuery { group, .. }
             | PeerMessage::DigestGone { group, .. }
+            | PeerMessage::ComparisonRequest { group }
+            | PeerMessage::ReplicaQuery { group }
+            | PeerMessage::ReplicaState { group, .. }
             | PeerMessage::Destroy { group, .. }
             | PeerMessage::Destroyed { group, .. }
             | PeerMessage::Orphan { group, .. }

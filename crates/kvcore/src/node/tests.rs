@@ -1,5 +1,6 @@
 mod catch_up;
 mod deferral;
+mod doubt;
 mod durable;
 mod expiry;
 mod flow;

@@ -143,6 +143,13 @@ impl Events {
         self.budget.map(|_| self.until_ms)
     }
 
+    /// Makes the events up to a version unavailable.
+    pub(super) fn forget_through(&mut self, version: Version) {
+        if self.are_kept() {
+            self.after = version;
+        }
+    }
+
     /// Shortens the retention to what watches have requested.
     pub(super) fn stop_recording(&mut self) {
         if let Some(budget) = self.budget.take() {

@@ -264,6 +264,9 @@ pub(super) fn expire<R: Records>(
                 records.delete(key);
                 records.delete_system(row);
                 state.expiring = state.expiring.saturating_sub(1);
+            } else {
+                // The row still exists only if its record was discarded as unreadable.
+                records.delete_system(row);
             }
         }
         ExpiryTarget::IdempotencyRecord(idempotency_row) => {
@@ -271,6 +274,8 @@ pub(super) fn expire<R: Records>(
                 records.idempotency_record(&idempotency_row)?.filter(|it| it.until_ms == at_ms)
             {
                 idempotency::remove(state, records, idempotency_row, &idempotency_record);
+            } else {
+                records.delete_system(row);
             }
         }
     }

@@ -20,6 +20,7 @@ mod patch;
 mod prefixes;
 mod reads;
 mod record;
+mod recount;
 mod rows;
 mod staged;
 mod state;
@@ -42,6 +43,7 @@ pub use patch::Patch;
 pub use prefixes::Prefixes;
 pub use reads::{Forecast, Need, RowKind, RowRead};
 pub use record::{Record, RecordError, RecordHead};
+pub(crate) use recount::Recount;
 pub use rows::Records;
 pub use state::PartitionState;
 pub use write::{

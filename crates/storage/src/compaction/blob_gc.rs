@@ -7,6 +7,7 @@ use super::conditions::Space;
 use super::{Obstacle, inspect};
 use crate::blobs::{self, BlobBytes, BlobFile};
 use crate::database::Database;
+use crate::internals::{FileName, LiveFile};
 use crate::keys::{self, Family};
 
 /// Garbage below this size is never collected.
@@ -86,19 +87,7 @@ pub(super) fn round(
     let files = &wanted[..files_within(wanted, bytes_max, |file| file.bytes)];
     let files = &files[..files_within(files, moved_max, live_bytes)];
 
-    let should_continue = || !database.is_stopping();
-    let are_intact =
-        files.iter().take_while(|_| should_continue()).all(|file| blobs::is_intact(&file.path));
-    if !are_intact {
-        // Corrupt garbage is harmless, unless a reader of an older state still keeps that value
-        // alive.
-        if let Some(replicas) = database.unreadable_replicas(&should_continue) {
-            return Err(Obstacle::DamagedBlob(replicas));
-        }
-        if database.has_readers() {
-            return Err(Obstacle::InUse);
-        }
-    }
+    check_files(database, files)?;
 
     let share = ((files.len() as f64 + 0.5) / all.len() as f64).min(1.0);
     // The optimized mode skips the files that level 0 was just merged into. It also stops at the
@@ -112,6 +101,30 @@ pub(super) fn round(
     database.measure_blobs();
 
     Ok(files.iter().map(|file| file.bytes).sum())
+}
+
+/// Fails if relocating the values of these files could hit damage.
+fn check_files(database: &Database, files: &[BlobFile]) -> Result<(), Obstacle> {
+    let is_input = |live: &LiveFile| files.iter().any(|it| live.name == FileName::Blob(it.number));
+    for file in database.live_files().into_iter().filter(is_input) {
+        if database.is_stopping() {
+            return Err(Obstacle::Stopping);
+        }
+        if blobs::unreadable_ranges(&database.path_of(&file), file.bytes).is_empty() {
+            continue;
+        }
+
+        if !database.blob_dependents(&file).is_ok_and(|dependents| dependents.is_empty()) {
+            database.record_damaged_file(file.name);
+            return Err(Obstacle::DamagedBlob);
+        }
+        // Corrupt garbage is harmless, unless a reader of an older state still keeps that value
+        // alive.
+        if database.has_readers() {
+            return Err(Obstacle::InUse);
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

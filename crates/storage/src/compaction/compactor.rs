@@ -85,19 +85,23 @@ impl Compactor {
         if outcome.is_err() {
             self.database.inner.compactions.is_collecting.store(false, Ordering::Relaxed);
         }
-        match outcome {
-            Err(Obstacle::DamagedBlob(replicas)) => replicas,
-            Err(_) | Ok(()) => Vec::new(),
-        }
+        self.database.remove_damaged_files()
     }
 
     fn measure(&mut self, now: Instant) {
         let super_version =
             self.database.property(Family::Data, "rocksdb.current-super-version-number");
+        let are_ages_outdated = &self.database.inner.damage.are_ages_outdated;
         if std::mem::replace(&mut self.measured_super_version, super_version) != super_version {
             self.database.measure_blobs();
             self.have_files_changed = true;
             self.may_have_obsolete_files = true;
+            are_ages_outdated.store(true, Ordering::Relaxed);
+        }
+        if are_ages_outdated.swap(false, Ordering::Relaxed)
+            && let Err(error) = self.database.record_file_ages()
+        {
+            tracing::debug!(%error, "cannot record the ages of the files");
         }
         if self.meter.update(&self.database, now) {
             if self.meter.load() != Load::Busy && std::mem::take(&mut self.may_have_obsolete_files)
@@ -295,12 +299,14 @@ impl Compactor {
 
     fn collect_garbage(&mut self) -> Result<(), Obstacle> {
         let database = &self.database;
-        if database.has_damage() {
+        if !database.damaged_files().is_empty() {
             return Ok(());
         }
 
-        if std::mem::take(&mut database.compaction_work().has_hidden_garbage) {
-            self.rewrite_through = database.blob_files()?.last().map(|file| file.number);
+        let requested = database.compaction_work().rewrite_through.take();
+        if let Some(through) = requested {
+            let existing = database.blob_files()?.last().map(|file| file.number.min(through));
+            self.rewrite_through = self.rewrite_through.max(existing);
         }
         if let Some(through) = self.rewrite_through {
             if self.blob_round(through, u64::MAX)? == 0 {

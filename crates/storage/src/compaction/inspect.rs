@@ -25,6 +25,18 @@ pub(crate) struct KeyVersion<'a> {
     pub is_tombstone: bool,
 }
 
+impl KeyVersion<'_> {
+    /// Returns the number of the blob file that has the value, and the value's offset there.
+    pub fn blob_location(&self) -> Option<(u64, u64)> {
+        // A reference is a type, and then both numbers as varints (`blob_index.h`).
+        let fields = self.value.get(1..).filter(|_| self.blob_bytes > 0)?;
+        let varints = fields.split_inclusive(|byte| *byte < 0x80);
+        let mut numbers = varints
+            .map(|bytes| bytes.iter().rfold(0, |sum, byte| sum << 7 | u64::from(byte & 0x7f)));
+        Some((numbers.next()?, numbers.next()?))
+    }
+}
+
 /// What to do with the versions that a range deletion covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeletedRanges {

@@ -79,8 +79,8 @@ struct Work {
     unflushed: Deletions,
     written: Written,
     write_recorder: WriteRecorder,
-    /// Blob files hold garbage of which RocksDB has no record.
-    has_hidden_garbage: bool,
+    /// The blob files up to this number are damaged, or hold garbage of which RocksDB has no record.
+    rewrite_through: Option<u64>,
     requested: CompactionProgress,
 }
 
@@ -196,7 +196,13 @@ impl Database {
     /// Schedules a rewrite of all blob files. Needed after table files that referenced them were
     /// removed without a compaction.
     pub(super) fn rewrite_blobs_later(&self) {
-        self.compaction_work().has_hidden_garbage = true;
+        self.rewrite_blobs_through(u64::MAX);
+    }
+
+    /// Schedules a rewrite of the blob files up to a number.
+    pub(super) fn rewrite_blobs_through(&self, number: u64) {
+        let mut work = self.compaction_work();
+        work.rewrite_through = work.rewrite_through.max(Some(number));
     }
 
     /// Compacts a range down to the bottommost level. Blocks until done. `blob_share` is the
@@ -250,7 +256,7 @@ impl Database {
     /// Deletes files that were still referenced by a get or a size estimate when they became
     /// obsolete. RocksDB notices such files only after its next flush or compaction, and a quiet
     /// node runs neither.
-    fn delete_obsolete_files(&self) {
+    pub(super) fn delete_obsolete_files(&self) {
         let db = &self.inner.db;
         if let Err(error) = db.disable_file_deletions().and_then(|()| db.enable_file_deletions()) {
             tracing::warn!(%error, "cannot delete obsolete files");
@@ -290,10 +296,10 @@ fn slice_bytes(database: &Database) -> u64 {
 enum Obstacle {
     #[error("the node is stopping")]
     Stopping,
-    #[error("a table file is damaged; run `kvctl scrub` to have the affected replicas replaced")]
+    #[error("a table file is damaged; try again when the affected replicas have been replaced")]
     DamagedTable,
     #[error("a blob file is damaged; try again when the affected replicas have been replaced")]
-    DamagedBlob(Vec<(placement::PartitionId, String)>),
+    DamagedBlob,
     #[error("the disk has too little free space to rewrite a file; free some and try again")]
     NoSpace,
     #[error("a backup, scrub or transfer still reads old blob files; try again when it has ended")]

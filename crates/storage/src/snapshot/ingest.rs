@@ -3,6 +3,8 @@
 //! RocksDB stops all writes while an ingestion syncs its manifest. So snapshots that are complete
 //! at the same time share one ingestion.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,9 +14,11 @@ use parking_lot::Mutex;
 use placement::PartitionId;
 use rocksdb::IngestExternalFileOptions;
 
+use super::super::damage::GenerationId;
 use super::super::database::Database;
 use super::super::error::StorageError;
 use super::super::fatal::store_failed;
+use super::super::internals;
 use super::super::keys::{self, Family};
 use super::install::InstallError;
 use super::partial;
@@ -35,14 +39,30 @@ struct Queued {
     is_done: AtomicBool,
 }
 
-/// The snapshots queued for the next ingestion.
 #[derive(Debug, Default)]
-pub(in super::super) struct Ingestions(Mutex<Vec<Arc<Queued>>>);
+pub(in super::super) struct Ingestions {
+    /// The snapshots for the next ingestion.
+    queued: Mutex<Vec<Arc<Queued>>>,
+    /// Each partition's last ingested generation, until it is deleted.
+    installed: Mutex<BTreeMap<PartitionId, Generation>>,
+}
 
 impl Ingestions {
     #[cfg(test)]
     pub fn waiting(&self) -> usize {
-        self.0.lock().len()
+        self.queued.lock().len()
+    }
+
+    pub fn installed(&self) -> BTreeSet<GenerationId> {
+        self.installed
+            .lock()
+            .iter()
+            .map(|(partition, generation)| (*partition, *generation))
+            .collect()
+    }
+
+    pub fn forget(&self, (partition, generation): GenerationId) {
+        self.installed.lock().retain(|of, installed| (*of, *installed) != (partition, generation));
     }
 }
 
@@ -50,7 +70,7 @@ impl Ingestions {
 /// the other threads retries its own.
 pub(super) fn ingest(database: &Database, ingestion: Ingestion) -> Result<(), InstallError> {
     let own = Arc::new(Queued { ingestion, is_done: AtomicBool::new(false) });
-    let waiting = &database.inner.ingestions.0;
+    let waiting = &database.inner.ingestions.queued;
     waiting.lock().push(Arc::clone(&own));
 
     // A sweep of the generation runs either before this, and has then deleted the snapshot's
@@ -71,6 +91,10 @@ pub(super) fn ingest(database: &Database, ingestion: Ingestion) -> Result<(), In
         }
     }
 
+    if database.has_damage() {
+        shared.iter().try_for_each(|queued| cover_older_files(database, &queued.ingestion))?;
+    }
+
     let files: Vec<&PathBuf> = shared.iter().flat_map(|queued| &queued.ingestion.files).collect();
     if !files.is_empty() {
         add_files(database, files)?;
@@ -80,6 +104,8 @@ pub(super) fn ingest(database: &Database, ingestion: Ingestion) -> Result<(), In
     }
 
     for queued in &shared {
+        let Ingestion { partition, generation, .. } = queued.ingestion;
+        database.inner.ingestions.installed.lock().insert(partition, generation);
         queued.is_done.store(true, Ordering::Release);
     }
     Ok(())
@@ -91,6 +117,27 @@ fn check(database: &Database, ingestion: &Ingestion) -> Result<(), InstallError>
     }
     // Also guards against a second installer of the same generation.
     reject_used_generation(database, ingestion.partition, ingestion.generation)
+}
+
+/// Makes a new generation independent of all existing files, so that a damaged one can be removed.
+fn cover_older_files(database: &Database, ingestion: &Ingestion) -> Result<(), InstallError> {
+    let data = database.family(Family::Data);
+    let mut batch = rocksdb::WriteBatch::default();
+    for generation in [ingestion.generation, ingestion.generation.system()] {
+        let range = keys::data_range(ingestion.partition, generation);
+        batch.delete_range_cf(data, range.from, range.to);
+    }
+
+    // RocksDB searches for a key in each new file's range, and must find one before it reaches the
+    // damaged file. The new files are placed above these tombstones.
+    for file in &ingestion.files {
+        if let Some(key) = internals::first_key(file).map_err(io::Error::other)? {
+            batch.delete_cf(data, key);
+        }
+    }
+
+    let written = database.inner.db.write_opt(batch, &database.inner.write);
+    Ok(written.map_err(StorageError::engine("clearing a generation"))?)
 }
 
 fn add_files(database: &Database, files: Vec<&PathBuf>) -> Result<(), StorageError> {
@@ -125,7 +172,9 @@ pub(super) fn reject_used_generation(
     let in_use = InstallError::GenerationInUse { partition, generation };
     let point = database.read_point();
     let replica = point.replica(GroupId::of_partition(partition))?;
-    if replica.is_some_and(|(record, _)| record.generation == generation) {
+    if replica.is_some_and(|(record, _)| record.generation == generation)
+        || database.inner.ingestions.installed.lock().get(&partition) == Some(&generation)
+    {
         return Err(in_use);
     }
     for generation in [generation, generation.system()] {
@@ -133,7 +182,11 @@ pub(super) fn reject_used_generation(
         if iterator.valid() {
             return Err(in_use);
         }
-        iterator.status().map_err(StorageError::engine("inspecting a generation"))?;
+        // A damaged block may follow the range. The generation is then cleared before it is used.
+        let checked = point.check_end(&iterator, "inspecting a generation");
+        if !database.has_damage() {
+            checked?;
+        }
     }
     Ok(())
 }

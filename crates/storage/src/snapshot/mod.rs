@@ -11,10 +11,12 @@ mod chunk;
 mod ingest;
 mod install;
 mod partial;
+mod rebuild;
 mod source;
 
 pub use chunk::ChunkDamage;
 pub use install::{InstallError, SnapshotInstaller};
+pub use rebuild::RebuildWriter;
 pub use source::{BuildError, ChunkError, ServedChunk, Snapshots};
 
 pub(super) use ingest::Ingestions;

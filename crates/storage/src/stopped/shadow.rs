@@ -72,14 +72,15 @@ impl Shadow {
             name = newest;
         }
 
-        manifest::prepare(shadow, synced::read_mark(path, synced::MANIFEST)).map_err(|error| {
-            match error {
+        let mark = synced::read(path, synced::MANIFEST);
+        manifest::prepare(shadow, mark.map(|mark| mark.position))
+            .and_then(|()| manifest::verify(shadow, mark))
+            .map_err(|error| match error {
                 WalError::Damage(damage) => {
                     OpenError::Damaged { path: path.to_owned(), source: Damage::Manifest(damage) }
                 }
                 WalError::Io(error) => io(error),
-            }
-        })?;
+            })?;
         // A missing manifest is left for RocksDB to report.
         let flushed = Flushed::parse(&fs::read(shadow.join(name)).unwrap_or_default());
 

@@ -154,11 +154,11 @@ fn a_replica_that_has_moved_away_leaves_nothing_in_the_blob_files_that_it_shared
         if has_damage {
             // The table files are then dropped unread, so RocksDB never records which blobs they
             // referenced.
-            database.record_damage("block checksum mismatch in /db/999999.sst offset 1");
+            database.record_damage("Corruption: in /db/999999.sst offset 1");
         }
         sweep(&database, PARTITION, Generation(2)).unwrap();
-        assert_eq!(database.damaged_files(), [""; 0]);
         store.idle();
+        assert_eq!(database.damaged_files(), [""; 0]);
         store.shrinks_to(22);
         assert!((0..LARGE).step_by(2).all(|number| store.has(1, number)));
     }
@@ -174,7 +174,7 @@ fn garbage_collection_reports_a_damaged_blob_and_continues_when_the_replica_is_r
     store.delete((0..LARGE).filter(|number| number % 16 != 0));
     let reported = store.idle();
     assert_eq!(reported.first().map(|(partition, _)| *partition), Some(PARTITION));
-    assert!(reported[0].1.contains("Corruption"), "{reported:?}");
+    assert!(reported[0].1.contains(".blob is damaged"), "{reported:?}");
 
     // The store still accepts writes.
     store.fixture.put(2, &0_u32.to_be_bytes(), large(0));
@@ -239,7 +239,7 @@ fn a_requested_compaction_reports_its_progress_and_the_space_that_it_freed() {
     assert!(done.bytes_total > 40 * MIB && done.disk_bytes_before > 40 * MIB, "{done:?}");
     assert_eq!(done.disk_bytes_after / MIB, 40);
 
-    database.record_damage("block checksum mismatch in /db/999999.sst offset 1");
+    database.record_damage("Corruption: in /db/999999.sst offset 1");
     database.start_compaction();
     store.idle();
     assert!(database.compaction_progress().error.is_some_and(|it| it.contains("damaged")));

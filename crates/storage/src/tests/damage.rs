@@ -359,6 +359,7 @@ fn a_damaged_file_stays_recorded_across_a_restart() {
     let (database, _) = open(copy.path());
     assert_eq!(database.damaged_files(), damaged);
     sweep(&database, PARTITION, Generation(2)).unwrap();
+    database.remove_damaged_files();
     assert!(database.damaged_files().is_empty());
     assert!(!copy.path().join("DAMAGED").exists());
 }

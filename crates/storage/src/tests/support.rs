@@ -77,6 +77,17 @@ impl Fixture {
         fixture
     }
 
+    /// Like [`Fixture::with_replica`], in a directory of the newest format.
+    pub fn at_newest_level() -> Self {
+        let mut fixture = Self::with_replica(1);
+        fixture.raise_to_newest_level();
+        fixture
+    }
+
+    pub fn raise_to_newest_level(&mut self) {
+        self.write(vec![WriteOp::View { state: view(1) }]);
+    }
+
     pub fn write(&mut self, ops: Vec<WriteOp>) {
         self.store.write(WriteBatch { ops }).unwrap();
     }
@@ -165,6 +176,9 @@ pub fn replica_record(generation: u64) -> ReplicaRecord {
         compared: Comparison::default(),
         term_ranges: Vec::new(),
         is_set_aside: false,
+        copied_from: None,
+        needs_comparison: false,
+        is_log_in_doubt: false,
     }
 }
 

@@ -46,7 +46,9 @@ impl World {
                 )?;
             }
             self.audit_entries(number, summary, before, installing)?;
-            if before.is_none_or(|before| before.applied != summary.applied) {
+            // I25: a rebuild changes the generation, but not the state at the applied index.
+            let data = (summary.applied, summary.generation);
+            if before.is_none_or(|before| (before.applied, before.generation) != data) {
                 self.audit_state(number, summary)?;
             }
             self.audit_leader(number, summary, before)?;
@@ -140,7 +142,10 @@ impl World {
             }
         }
 
-        i10_only_snapshots_change_the_generation(number, summary, before, installed)?;
+        let process = self.nodes[number].process.as_ref();
+        let is_rebuilt =
+            process.is_some_and(|it| it.rebuilt.contains(&(group, summary.generation)));
+        i10_only_snapshots_change_the_generation(number, summary, before, installed || is_rebuilt)?;
         if installed {
             self.counters.snapshots_installed += 1;
         } else if before.is_some_and(|before| before.first < summary.first) {

@@ -48,6 +48,41 @@ fn a_damaged_follower_of_an_idle_partition_needs_one_snapshot() {
 }
 
 #[test]
+fn a_repaired_replica_is_compared_with_the_others() {
+    let mut cluster = with_slow_snapshots();
+    let follower = cluster.followers()[0];
+    let record = |cluster: &TestCluster| {
+        cluster.world.nodes[follower].disk.visible().replicas[&group()].record.clone()
+    };
+    let compared_before = record(&cluster).compared.at_ms;
+
+    damage_and_repair(&mut cluster, follower);
+    cluster.run(5 * SECONDS);
+    let record = record(&cluster);
+    assert!(record.compared.at_ms > compared_before);
+    assert!(!record.needs_comparison && record.copied_from.is_none());
+    cluster.heal_and_check();
+}
+
+#[test]
+fn a_replica_that_is_damaged_again_and_again_is_repaired_less_and_less_often() {
+    let mut cluster = with_slow_snapshots();
+    let follower = cluster.followers()[0];
+
+    // The comparison after each repair finds the next damage.
+    cluster.world.nodes[follower].disk.damage(PARTITION);
+    let delete = Command::Delete { key: Bytes::from_static(b"x"), condition: Condition::Present };
+    cluster.world.write(cluster.leader(), PARTITION, delete);
+    for _ in 0..6000 {
+        cluster.run(100 * MILLIS);
+        cluster.world.nodes[follower].disk.damage(PARTITION);
+    }
+
+    let repairs = cluster.world.counters.damage_mended;
+    assert!((5..=13).contains(&repairs), "{repairs} repairs in ten minutes");
+}
+
+#[test]
 fn a_damaged_primary_leads_again_only_after_its_repair() {
     for do_others_avoid_leading in [false, true] {
         let mut cluster = with_slow_snapshots();

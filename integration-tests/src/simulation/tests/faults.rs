@@ -165,5 +165,5 @@ fn a_heartbeat_that_older_binaries_cannot_read_is_noticed() {
 #[test]
 fn replicas_that_differ_raise_an_alarm_that_names_the_range() {
     let faults = Faults { corrupt_digest: true, ..Faults::NONE };
-    check(Some("moves"), faults, "alarm", "differs in key hashes");
+    check(Some("moves"), faults, "alarm", "differ in key hashes");
 }

@@ -133,6 +133,9 @@ impl Replica<'_> {
             compared: Comparison::default(),
             term_ranges: Vec::new(),
             is_set_aside: false,
+            copied_from: None,
+            needs_comparison: false,
+            is_log_in_doubt: false,
         };
         let (commit, state) = (applied.index, PartitionState::default());
         let progress = Progress { term, vote: replica, commit, applied, state, log_bytes: 0 };

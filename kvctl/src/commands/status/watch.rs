@@ -113,7 +113,7 @@ async fn print_changes(globals: &Globals, client: &Client, first: Overview) -> R
         };
         if text != last {
             match &found {
-                Ok(status) => print(globals, status)?,
+                Ok(status) => print(globals, status, &[])?,
                 Err(error) => note(&format!("no response: {error}")),
             }
             last = text;

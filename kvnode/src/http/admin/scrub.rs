@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use kvapi::scrub::{
-    REPAIR_COPIES_PATH, RepairCopiesAnswer, RepairCopiesRequest, SCRUB_PATH, ScrubRequest,
-    ScrubStatus,
+    DiscardRequest, REPAIR_COPIES_PATH, RepairCopiesAnswer, RepairCopiesRequest, SCRUB_PATH,
+    ScrubRequest, ScrubStatus, UNREADABLE_PATH, UnreadableData,
 };
 
-use crate::control::scrub;
+use crate::control::{scrub, unreadable};
 use crate::frontend::rejection::ApiError;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
@@ -67,4 +67,39 @@ pub async fn repair_copies(
         );
     }
     Ok(Json(RepairCopiesAnswer { partitions }))
+}
+
+/// List the key ranges that no running replica can read.
+#[utoipa::path(
+    get,
+    path = UNREADABLE_PATH,
+    responses((status = 200, description = "The unreadable ranges", body = UnreadableData))
+)]
+pub async fn list_unreadable(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+) -> Result<Json<UnreadableData>, ApiError> {
+    unreadable::list(app.admin(), deadline).await.map(Json).map_err(|error| app.rejection(error))
+}
+
+/// Give up the keys of a partition that no replica can read, so that the partition serves again.
+#[utoipa::path(
+    post,
+    path = UNREADABLE_PATH,
+    request_body = DiscardRequest,
+    responses((status = 200, description = "These ranges are being discarded", body = UnreadableData))
+)]
+pub async fn discard_unreadable(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(DiscardRequest { partition, .. }): Json<DiscardRequest>,
+) -> Result<Json<UnreadableData>, ApiError> {
+    let discarded = unreadable::discard(app.admin(), partition, deadline).await;
+    let discarded = discarded.map_err(|error| app.rejection(error))?;
+
+    let line = Line::warn(format!("the unreadable keys of partition {partition} are given up"));
+    app.admin().journal().log(line.event(Kind::ScrubRepair));
+    Ok(Json(discarded))
 }

@@ -124,6 +124,7 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(recovery::preview, recovery::recover))
         .routes(routes!(scrub::scrub_status, scrub::start_scrub))
         .routes(routes!(scrub::repair_copies))
+        .routes(routes!(scrub::list_unreadable, scrub::discard_unreadable))
         .routes(routes!(compaction::compaction_status, compaction::start_compaction))
         .routes(routes!(backup::contents, backup::restore))
         .routes(routes!(changes::read_changes))

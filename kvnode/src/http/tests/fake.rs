@@ -448,6 +448,15 @@ impl AdminService for FakeNode {
         })
     }
 
+    fn discard_unreadable(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        self.replace_data(node, vec![partition], deadline)
+    }
+
     fn replace_data(
         &self,
         node: NodeId,

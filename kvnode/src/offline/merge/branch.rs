@@ -73,6 +73,9 @@ mod tests {
             compared: Comparison::default(),
             term_ranges: Vec::new(),
             is_set_aside: false,
+            copied_from: None,
+            needs_comparison: false,
+            is_log_in_doubt: false,
         }
     }
 

@@ -74,6 +74,8 @@ fn messages() -> Vec<PeerMessage> {
         },
         snapshot_progress(),
         PeerMessage::DigestQuery { group: GroupId::from_raw(9), index: LogIndex(7) },
+        PeerMessage::ComparisonRequest { group: GroupId::from_raw(9) },
+        PeerMessage::ReplicaQuery { group: GroupId::from_raw(9) },
         PeerMessage::DigestGone {
             group: GroupId::from_raw(9),
             replica: ReplicaId(6),

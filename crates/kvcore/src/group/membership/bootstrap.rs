@@ -48,6 +48,9 @@ impl ReplicaInit {
             compared: Comparison::default(),
             term_ranges: Vec::new(),
             is_set_aside: false,
+            copied_from: None,
+            needs_comparison: false,
+            is_log_in_doubt: false,
         };
 
         let progress = Progress {

@@ -11,6 +11,7 @@ use crate::configuration::Member;
 use crate::group::raft_group::RaftGroup;
 use crate::ids::{LogIndex, ReplicaId, Term};
 use crate::level::Level;
+use crate::message::DigestOrigin;
 use crate::partition::{Digest, PartitionDigest};
 use crate::time::Time;
 
@@ -32,7 +33,7 @@ pub(super) struct PendingComparison {
     pub scrub_due_ms: Option<u64>,
     pub replicas: Vec<Member>,
     pub digests: BTreeMap<ReplicaId, Option<PartitionDigest>>,
-    pub generations: BTreeMap<ReplicaId, u64>,
+    pub origins: BTreeMap<ReplicaId, DigestOrigin>,
 }
 
 impl PendingComparison {
@@ -49,7 +50,7 @@ impl PendingComparison {
         self.own_duration = Some(*duration);
         self.slowest = Some(*duration);
         self.digests.insert(leader, Some(digest.clone()));
-        self.generations.extend(own.generation(level).0.map(|it| (leader, it.get())));
+        self.origins.insert(leader, own.origin(level));
     }
 
     /// Returns the replicas whose digests have not arrived, with the departing ones last.
@@ -112,8 +113,8 @@ pub(super) fn compare(raft: &RaftGroup, pending: &PendingComparison) -> Verifica
     }
     let participants = pending.replicas.iter().map(|member| member.replica);
     let replicas = participants.chain([raft.id]).collect();
-    let generations =
-        pending.generations.iter().map(|(id, generation)| (*id, *generation)).collect();
+    let origins = pending.origins.iter();
+    let generations = origins.filter_map(|(id, it)| Some((*id, it.generation?.get()))).collect();
     Verification::Agreed { index, digest: own.whole.0, replicas, generations }
 }
 
@@ -130,4 +131,56 @@ pub(super) fn matching(raft: &RaftGroup, pending: &PendingComparison) -> Vec<Vec
         }
     }
     matching.into_iter().map(|(_, nodes)| nodes).collect()
+}
+
+/// Returns a node whose replica is known to be wrong: it is unreadable, or the others outvote it.
+pub(super) fn culprit(
+    raft: &RaftGroup,
+    pending: &PendingComparison,
+    level: Level,
+) -> Option<NodeId> {
+    let node_of = |replica: &ReplicaId| raft.configuration().node_of(*replica);
+    if let Some((unreadable, _)) = pending.digests.iter().find(|(_, digest)| digest.is_none()) {
+        return node_of(unreadable);
+    }
+    if level < Level::DAMAGE_REPORTS {
+        return None;
+    }
+
+    let origins = pending.origins.iter();
+    let sources = origins.filter_map(|(id, it)| Some((node_of(id)?, it.copied_from?))).collect();
+    outvoted(&matching(raft, pending), &sources)
+}
+
+/// Returns a node outside a majority of equal replicas. A replica that was copied from an equal one,
+/// according to `sources`, adds nothing to that majority.
+fn outvoted(matching: &[Vec<NodeId>], sources: &BTreeMap<NodeId, NodeId>) -> Option<NodeId> {
+    let all = matching.iter().flatten();
+    let majority = matching.iter().find(|equal| {
+        let is_copy =
+            |node: &NodeId| sources.get(node).is_some_and(|source| equal.contains(source));
+        let independent = equal.iter().filter(|node| !is_copy(node)).count();
+        independent > all.clone().count() - equal.len()
+    })?;
+    all.copied().find(|node| !majority.contains(node))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_independent_replicas_outvote_another() {
+        let [one, two, three, four] = [1, 2, 3, 4].map(NodeId::from_u128);
+        let split = [vec![three], vec![one, two]];
+        assert_eq!(outvoted(&split, &BTreeMap::new()), Some(three));
+        assert_eq!(outvoted(&split, &[(two, three)].into()), Some(three));
+        assert_eq!(outvoted(&split, &[(two, one)].into()), None);
+        assert_eq!(outvoted(&[vec![one], vec![two]], &BTreeMap::new()), None);
+        assert_eq!(outvoted(&[vec![one], vec![two], vec![three]], &BTreeMap::new()), None);
+        assert_eq!(
+            outvoted(&[vec![one, two, three], vec![four]], &[(two, one)].into()),
+            Some(four)
+        );
+    }
 }

@@ -13,7 +13,7 @@ use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::ids::{Generation, LogIndex};
 use crate::level::Level;
-use crate::message::{DigestGeneration, PeerMessage};
+use crate::message::{DigestOrigin, PeerMessage};
 use crate::partition::PartitionDigest;
 use crate::time::Time;
 
@@ -34,6 +34,7 @@ pub(super) struct OwnDigest {
     /// Whether its comparison has ended, so that resuming it would only repeat the result.
     pub is_compared: bool,
     generation: Generation,
+    copied_from: Option<NodeId>,
     /// The time of the last scrub command that the node knew when it began to read.
     scrub_requested_ms: u64,
 }
@@ -62,6 +63,7 @@ impl OwnDigest {
             result: None,
             is_compared: false,
             generation,
+            copied_from: raft.log().record.copied_from,
             scrub_requested_ms: scrub_requested_ms(turn),
         }
     }
@@ -83,9 +85,12 @@ impl OwnDigest {
             && !predates_request
     }
 
-    /// Returns the generation as the cluster's feature level reports it.
-    pub fn generation(&self, level: Level) -> DigestGeneration {
-        DigestGeneration(Some(self.generation).filter(|_| level >= Level::GATE_REUSE))
+    /// Returns the origin as the cluster's feature level reports it.
+    pub fn origin(&self, level: Level) -> DigestOrigin {
+        DigestOrigin {
+            generation: Some(self.generation).filter(|_| level >= Level::GATE_REUSE),
+            copied_from: self.copied_from.filter(|_| level >= Level::DAMAGE_REPORTS),
+        }
     }
 
     /// Sends the result to the leader's node. `digest` is `None` if the data is unreadable.
@@ -101,7 +106,7 @@ impl OwnDigest {
             replica: raft.id,
             index: self.index,
             digest: digest.cloned().map(Box::new),
-            generation: self.generation(turn.level),
+            origin: self.origin(turn.level),
         };
         turn.effects.push(Effect::Send { to, message });
     }

@@ -15,7 +15,7 @@ use migration::{ComparisonRoles, Installation, Verification};
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::digests::{PendingComparison, compare, matching};
+use super::digests::{PendingComparison, compare, culprit, matching};
 use super::own_digest::{OwnDigest, Purpose};
 use crate::configuration::Member;
 use crate::event::{Alarm, Effect};
@@ -26,7 +26,7 @@ use crate::group::write::proposals::{GroupCommand, Outcomes};
 use crate::group::write::propose::Proposer;
 use crate::ids::{LogIndex, ReplicaId};
 use crate::level::Level;
-use crate::message::DigestGeneration;
+use crate::message::DigestOrigin;
 use crate::partition::{Command, EntryPayload, PartitionDigest, WriteOutcome};
 use crate::storage::Comparison;
 use crate::time::Time;
@@ -64,6 +64,10 @@ pub(crate) struct Verifier {
     scrubbed_ms: u64,
     /// The difference that this leader last found, and when to compare again.
     difference: Option<(Difference, Time)>,
+    /// Whether a voter has asked this leader for a scrub.
+    is_requested: bool,
+    /// When a follower may repeat that request, or a leader a scrub that could not read all data.
+    next_attempt: Time,
     own: Option<OwnDigest>,
     next_query: Time,
     /// The installations that followers have reported to this leader, for a rollback.
@@ -151,15 +155,10 @@ impl Verifier {
         }
     }
 
-    /// Records the generation of a digest that is about to arrive.
-    pub fn note_generation(
-        &mut self,
-        replica: ReplicaId,
-        index: LogIndex,
-        generation: DigestGeneration,
-    ) {
+    /// Records the origin of a digest that is about to arrive.
+    pub fn note_origin(&mut self, replica: ReplicaId, index: LogIndex, origin: DigestOrigin) {
         if let Some(pending) = self.pending.as_mut().filter(|pending| pending.index == index) {
-            pending.generations.extend(generation.0.map(|it| (replica, it.get())));
+            pending.origins.insert(replica, origin);
         }
     }
 
@@ -168,6 +167,7 @@ impl Verifier {
         self.pending.is_none()
             && self.boundary.is_none()
             && self.difference.is_none()
+            && !self.is_requested
             && !self.own.as_ref().is_some_and(OwnDigest::is_computing)
     }
 }
@@ -190,6 +190,8 @@ impl Verifier {
 
                 let log = raft.raw.mut_store();
                 log.record.compared = Comparison { at_ms: log.progress.state.wall_ms(), differ };
+                log.record.needs_comparison = false;
+                log.record.copied_from.take_if(|_| !differ);
                 raft.record_dirty = true;
             }
         }
@@ -241,7 +243,7 @@ impl Verifier {
             scrub_due_ms,
             replicas,
             digests: BTreeMap::new(),
-            generations: BTreeMap::new(),
+            origins: BTreeMap::new(),
         };
 
         let purpose = if pending.is_scrub() { Purpose::Scrub } else { Purpose::Move };
@@ -297,6 +299,7 @@ impl Verifier {
         self.late = None;
         self.pending = None;
         self.last = None;
+        self.is_requested = false;
         self.installations.clear();
         self.resolve_difference(raft, turn);
 
@@ -383,7 +386,7 @@ impl Verifier {
             return;
         }
 
-        let generation = own.generation(turn.level);
+        let origin = own.origin(turn.level);
         if let Some(to) = raft.leader_node().filter(|_| !raft.is_leader()) {
             own.send(raft, to, digest.as_ref(), turn);
         }
@@ -394,7 +397,7 @@ impl Verifier {
             self.own = Some(own);
         }
 
-        self.note_generation(raft.id, index, generation);
+        self.note_origin(raft.id, index, origin);
         self.digest_arrived(raft, proposer, raft.id, index, digest, turn);
     }
 
@@ -418,9 +421,10 @@ impl Verifier {
         }
 
         let has_source = raft.configuration().voters.iter().any(|voter| *voter != replica);
-        if digest.is_none() && has_source && !pending.is_scrub() {
-            // Unreadable data is not a difference here: the replica receives a snapshot, and the
-            // move is compared again.
+        if digest.is_none() && has_source {
+            // Unreadable data is not a difference here: the replica is repaired, and then compared
+            // again.
+            self.next_attempt = turn.now + scrub::RETRY_INTERVAL;
             self.digest_gone(raft, replica, index, turn);
             return;
         }
@@ -459,15 +463,16 @@ impl Verifier {
         }
         self.late = None;
         self.timeouts = 0;
+        self.is_requested &= !pending.is_scrub();
         self.scrubbed_ms = self.scrubbed_ms.max(pending.scrub_due_ms.unwrap_or_default());
 
         let found = compare(raft, &pending);
         let voters = &raft.configuration().voters;
         let is_complete = voters.iter().all(|voter| pending.digests.contains_key(voter));
         match &found {
-            Verification::Differs { index: _, member, range } => {
+            Verification::Differs { range, .. } => {
                 let group = raft.group;
-                let node = member.node;
+                let node = culprit(raft, &pending, turn.level);
                 let range = range.clone();
                 let difference =
                     Difference { range: range.clone(), matching: matching(raft, &pending) };

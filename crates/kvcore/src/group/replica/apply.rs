@@ -7,7 +7,6 @@ use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Snapshot};
 
 use super::Replica;
 use crate::codec;
-use crate::event::Effect;
 use crate::group::apply::machine::{MachineKind, undecodable};
 use crate::group::apply::rows::Unavailable;
 use crate::group::membership::conf_change;
@@ -33,17 +32,13 @@ impl<R> Replica<R> {
         turn: &mut Turn<'_, R>,
         store: &S,
     ) -> Result<(), StoreError> {
+        self.finish_rebuild(turn)?;
         while !self.is_paused()
+            && self.may_apply()
             && !self.machine.is_turn_budget_spent(turn)
             && !self.machine.is_parked()
             && let Some(entry) = self.machine.committed.pop_front()
         {
-            if self.raft.is_damaged() {
-                // A snapshot will replace these entries.
-                self.machine.committed.clear();
-                break;
-            }
-
             let position = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
             let applied = self.raft.log().progress.applied;
             assert_eq!(position.index, applied.index.next(), "entries are applied in order");
@@ -67,8 +62,9 @@ impl<R> Replica<R> {
                         break;
                     }
                     Err(Unavailable::Unreadable(Unreadable { reason })) => {
+                        self.machine.committed.push_front(entry);
                         self.cannot_apply(reason, turn);
-                        continue;
+                        break;
                     }
                 },
                 EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
@@ -76,12 +72,7 @@ impl<R> Replica<R> {
                 }
             };
 
-            log_comparison::note_term_range(&mut self.raft, &entry);
-            let progress = &mut self.raft.raw.mut_store().progress;
-            progress.applied = position;
-            progress.commit = progress.commit.max(position.index);
-            self.raft.progress_dirty = true;
-
+            self.note_applied(&entry);
             self.proposer.note_applied(&self.raft, &entry, &outcomes, turn);
             if let Some(through) = outcomes.truncation() {
                 self.raft.truncate_log(through, turn);
@@ -95,8 +86,10 @@ impl<R> Replica<R> {
 
             // A digest covers the state at exactly one index, so later entries wait for the next
             // batch.
-            self.verifier.note_applied(&mut self.raft, position.index, &outcomes);
-            self.cut = outcomes.cut();
+            if !self.raft.is_damaged() {
+                self.verifier.note_applied(&mut self.raft, position.index, &outcomes);
+                self.cut = outcomes.cut();
+            }
         }
 
         if let MachineKind::Partition { overlay } = &mut self.machine.kind
@@ -107,7 +100,16 @@ impl<R> Replica<R> {
         Ok(())
     }
 
-    fn apply_change(
+    /// Advances the applied index to an entry.
+    pub(super) fn note_applied(&mut self, entry: &Entry) {
+        log_comparison::note_term_range(&mut self.raft, entry);
+        let progress = &mut self.raft.raw.mut_store().progress;
+        progress.applied = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
+        progress.commit = progress.commit.max(progress.applied.index);
+        self.raft.progress_dirty = true;
+    }
+
+    pub(super) fn apply_change(
         &mut self,
         entry: &Entry,
         turn: &mut Turn<'_, R>,
@@ -155,6 +157,7 @@ impl<R> Replica<R> {
         let position = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
         let group = self.raft.group;
 
+        self.rebuilder.cancel(&self.raft, turn);
         self.machine.committed.clear();
         let (from, to) = self.raft.raw.mut_store().restore(position);
         turn.write(WriteOp::DropEntries { group, from, to });
@@ -170,23 +173,15 @@ impl<R> Replica<R> {
                 record.configuration = decoded.configuration;
                 record.term_ranges = decoded.term_ranges;
             }
-            MachineKind::Partition { overlay } => {
-                overlay.clear();
+            MachineKind::Partition { .. } => {
                 let (generation, manifest) = self.incoming.take_complete();
                 self.raft.gate.locks().note_replaced(&manifest.state.transactions, position.index);
+                self.switch_generation(generation, Some(manifest.source), turn);
 
                 let log = self.raft.raw.mut_store();
-                let old = log.record.generation;
-                assert!(generation > old, "a snapshot is installed into a newer generation");
-                log.record.generation = generation;
                 log.record.configuration = manifest.configuration;
                 log.record.term_ranges = manifest.term_ranges;
                 log.progress.state = manifest.state;
-
-                self.expiry.reset();
-                let partition =
-                    group.partition().expect("only partitions have a partition state machine");
-                turn.after_sync.push(Effect::SweepGeneration { partition, generation: old });
             }
         }
 

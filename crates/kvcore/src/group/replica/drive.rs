@@ -72,7 +72,8 @@ impl<R> Replica<R> {
             self.raft.flush_learner_batches(turn);
             self.announce_commit();
         }
-        Ok((!self.machine.committed.is_empty() && !self.machine.is_parked()) || self.is_paused())
+        let can_apply = self.may_apply() && !self.machine.is_parked();
+        Ok((!self.machine.committed.is_empty() && can_apply) || self.is_paused())
     }
 
     /// Handles one `Ready`. The order of the numbered steps matters.
@@ -204,6 +205,9 @@ impl<R> Replica<R> {
     /// clock to readers, and trims the log in memory.
     pub fn end_turn(&mut self, turn: &mut Turn<'_, R>) {
         let group = self.raft.group;
+        if self.raft.is_log_in_doubt() && self.raft.is_log_durable() {
+            self.doubt.resolve(&mut self.raft);
+        }
         if self.raft.record_dirty {
             turn.write(WriteOp::Replica { group, record: self.raft.log().record.clone() });
             self.raft.record_dirty = false;

@@ -40,7 +40,7 @@ impl<R> Replica<R> {
             return;
         }
         self.raft.note_sender(ReplicaId(message.from), from);
-        if self.leadership.rejects(&message, turn) {
+        if !self.doubt.admits(&self.raft, &message) || self.leadership.rejects(&message, turn) {
             return;
         }
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.raft.may_take_over() {
@@ -69,7 +69,8 @@ impl<R> Replica<R> {
                 OfferResult::Started(generation) if turn.faults.half_copy_readable() => {
                     return self.snapshot_received(generation, Ok(()), turn);
                 }
-                OfferResult::Started(_) | OfferResult::Ignored => return,
+                OfferResult::Started(_) => return self.repair(turn),
+                OfferResult::Ignored => return,
             }
         }
 
@@ -107,6 +108,10 @@ impl<R> Replica<R> {
 
     /// Steps a message into raft-rs, and updates liveness, the promise to the leader and freshness.
     pub fn step_raft(&mut self, message: Message, turn: &mut Turn<'_, R>) {
+        if self.raft.is_older_than_requested(&message) {
+            return;
+        }
+
         let sender = message.from;
         if self.raft.is_leader() && self.raft.configuration().contains(ReplicaId(sender)) {
             self.raft.note_alive(ReplicaId(sender), turn);
@@ -114,6 +119,9 @@ impl<R> Replica<R> {
                 let index = LogIndex(message.index);
                 self.leadership.note_acknowledged(&self.raft, ReplicaId(sender), index, turn);
                 self.raft.end_snapshot_request(ReplicaId(sender), index);
+            }
+            if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
+                self.raft.note_request_withdrawn(ReplicaId(sender));
             }
         }
         self.proposer.proposals.note_contact();
@@ -123,6 +131,7 @@ impl<R> Replica<R> {
             message.get_msg_type(),
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
         );
+        let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
         let term = message.term;
         let times = HeartbeatTimes::of(&message);
         let previous = (!self.is_log_confirmed && message.get_msg_type() == MessageType::MsgAppend)
@@ -137,6 +146,9 @@ impl<R> Replica<R> {
             self.leadership.note_leader_contact(turn);
             self.is_log_confirmed |= previous
                 .is_some_and(|(index, term)| self.raft.raw.raft.raft_log.match_term(index, term));
+            if is_heartbeat || self.is_log_confirmed {
+                self.doubt.note_vouched(&self.raft);
+            }
         }
         if let Some(times) = times {
             self.freshness.note_times(&self.raft, &times, turn.now);

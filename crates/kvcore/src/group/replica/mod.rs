@@ -9,6 +9,7 @@ mod apply;
 mod drive;
 mod input;
 mod output;
+mod repair;
 mod report;
 mod sleep;
 pub(super) mod summary;
@@ -28,9 +29,10 @@ use super::membership::verify::Verifier;
 use super::raft_group::{BootContext, RaftGroup};
 use super::read::freshness::Freshness;
 use super::read::linearizable::Reads;
+use super::replication::doubt::LogDoubt;
 use super::replication::leadership::Leadership;
 use super::replication::log_comparison::LogMatcher;
-use super::snapshot::{IncomingSnapshots, Offers, Transfers};
+use super::snapshot::{IncomingSnapshots, Offers, Rebuilder, Transfers};
 use super::turn::Turn;
 use super::write::event_retention::EventRetention;
 use super::write::expiry::ExpiryTracker;
@@ -38,7 +40,7 @@ use super::write::proposals::{GroupCommand, Waiter};
 use super::write::propose::Proposer;
 use crate::cluster::{ClusterOutcome, ClusterRejection};
 use crate::configuration::{Configuration, Member};
-use crate::event::{Alarm, Effect, Reply};
+use crate::event::Reply;
 use crate::ids::{LogIndex, ReplicaId, Revision, SyncId};
 use crate::level::Level;
 use crate::partition::KeyEvent;
@@ -56,6 +58,7 @@ pub(crate) struct Replica<R> {
     pub offers: Offers,
     pub transfers: Transfers,
     pub incoming: IncomingSnapshots,
+    pub rebuilder: Rebuilder,
     pub proposer: Proposer<R>,
     pub reads: Reads<R>,
     pub freshness: Freshness,
@@ -69,6 +72,7 @@ pub(crate) struct Replica<R> {
     pub counted_backlog: u64,
     /// The leader that was last reported to the driver. `None` before the first report.
     pub reported_leader: Option<Option<NodeId>>,
+    doubt: LogDoubt,
     deferral: Deferral,
     /// The cut that the last applied entry has taken in this turn.
     cut: Option<CutId>,
@@ -121,6 +125,7 @@ impl<R> Replica<R> {
             leadership: Leadership::new(now, rank, context.settings),
             offers: Offers::default(),
             transfers: Transfers::default(),
+            rebuilder: Rebuilder::default(),
             proposer: Proposer::default(),
             reads: Reads::default(),
             freshness: Freshness::new(now),
@@ -132,6 +137,7 @@ impl<R> Replica<R> {
             log_matcher: LogMatcher::default(),
             counted_backlog: 0,
             reported_leader: None,
+            doubt: LogDoubt::default(),
             deferral: Deferral::new(last),
             cut: None,
             events: Vec::new(),
@@ -178,6 +184,9 @@ impl<R> Replica<R> {
     pub fn snapshot_built(&mut self, built: Option<BuiltSnapshot>, turn: &mut Turn<'_, R>) {
         let wanted = self.transfers.snapshots_in_use(turn.now, turn.settings);
         self.offers.built(&mut self.raft, built, &wanted, turn);
+        if !self.raft.may_offer_snapshots(turn) {
+            self.offers.drop_all(&mut self.raft, turn);
+        }
     }
 
     /// Returns whether the group needs to be driven.
@@ -218,34 +227,9 @@ impl<R> Replica<R> {
         self.reads.abandon(&self.raft, turn);
         self.proposer.proposals.abandon(turn);
         self.incoming.abandon(&self.raft, turn);
+        self.rebuilder.cancel(&self.raft, turn);
         self.offers.drop_all(&mut self.raft, turn);
         self.verifier.cancel(&self.raft, turn);
         self.raft.gate.set_lease(Time::ZERO);
-    }
-
-    /// Raises an alarm for unreadable data, and starts to replace the data.
-    pub fn data_unreadable(&mut self, reason: String, turn: &mut Turn<'_, R>) {
-        turn.effects.push(Effect::Alarm(Alarm::UnreadableData { group: self.raft.group, reason }));
-        self.replace_data(turn);
-    }
-
-    /// Stops serving until a snapshot from another replica replaces the data. A sole voter keeps
-    /// serving, because no other replica has the data.
-    pub fn replace_data(&mut self, turn: &mut Turn<'_, R>) {
-        if self.raft.configuration().voters.iter().any(|voter| *voter != self.raft.id) {
-            self.stop_serving(turn);
-        }
-    }
-
-    /// Raises an alarm and stops serving, because a committed entry needs a row that is unreadable.
-    pub fn cannot_apply(&mut self, reason: String, turn: &mut Turn<'_, R>) {
-        turn.effects.push(Effect::Alarm(Alarm::UnreadableData { group: self.raft.group, reason }));
-        self.stop_serving(turn);
-    }
-
-    fn stop_serving(&mut self, turn: &mut Turn<'_, R>) {
-        self.raft.mark_damaged();
-        self.proposer.reject_waiting(&self.raft, turn);
-        self.reads.reject(&self.raft, turn);
     }
 }

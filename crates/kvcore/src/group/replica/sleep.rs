@@ -36,6 +36,8 @@ impl<R> Replica<R> {
             && self.vote_sync.is_none()
             && !self.raft.is_damaged()
             && !self.raft.is_set_aside()
+            && !self.raft.is_log_in_doubt()
+            && !self.raft.needs_comparison()
             && !self.leadership.is_transferring()
             && !self.log_matcher.is_disputed()
             && self.offers.is_idle()

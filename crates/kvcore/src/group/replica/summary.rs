@@ -10,6 +10,7 @@ use crate::group::membership::verify::Difference;
 use crate::group::snapshot::Outpaced;
 use crate::ids::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term};
 use crate::partition::PartitionState;
+use crate::rebuild::RowRange;
 use crate::storage::Comparison;
 
 /// A replica's role in its group.
@@ -58,6 +59,12 @@ pub struct GroupSummary {
     /// Whether the log contradicts that of a leader that has no majority, or that this replica does
     /// not follow.
     pub is_disputed: bool,
+    /// Whether the replica has stopped serving until its data is replaced.
+    pub is_damaged: bool,
+    /// The ranges that the last rebuild could not read on any replica.
+    pub unreadable: Vec<RowRange>,
+    /// Whether the log may have lost entries, so that the replica cannot always vote.
+    pub is_log_in_doubt: bool,
     /// How far this leader is behind with the removal of expired rows.
     pub expiry_lag: Duration,
     /// What this leader's moves have long been waiting for.

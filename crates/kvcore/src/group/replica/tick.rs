@@ -72,7 +72,7 @@ impl<R> Replica<R> {
     /// driven.
     pub fn run_periodic_tasks(&mut self, turn: &mut Turn<'_, R>) -> bool {
         self.process_completed_syncs(turn);
-        self.raft.request_snapshot_if_damaged();
+        self.repair(turn);
         self.leadership.end_overdue_transfer(&mut self.raft, turn);
         self.log_matcher.tick(turn.now);
         self.incoming.tick(&self.raft, turn);
@@ -80,6 +80,7 @@ impl<R> Replica<R> {
         let wanted = self.transfers.snapshots_in_use(turn.now, turn.settings);
         self.offers.tick(&mut self.raft, &wanted, turn);
         self.verifier.tick(&self.raft, &mut self.proposer, turn);
+        self.verifier.request_comparison(&self.raft, turn);
         self.proposer.propose_truncation(&self.raft, &mut self.transfers, turn);
         self.proposer.propose_time(&self.raft, turn);
         self.retention.tick(&self.raft, &mut self.proposer, turn);
@@ -163,6 +164,7 @@ impl<R> Replica<R> {
             && inner.leader_id == heartbeat.from.get()
             && inner.pending_request_snapshot == INVALID_INDEX
             && self.held.is_empty()
+            && !self.raft.is_log_in_doubt()
     }
 
     /// Adopts a heartbeat's commit index if it commits the last local entry and that entry is from

@@ -29,12 +29,20 @@ use crate::time::Time;
 /// A download waits for a silent source for the time that it has run, divided by this.
 const SOURCE_WAIT_DIVISOR: u32 = 4;
 
+/// A replica that is damaged again after this many repairs waits before the next one, twice as long
+/// each time. Its alarm is on meanwhile.
+const IMMEDIATE_REPAIRS: u32 = 3;
+/// The longest such wait. Repairs that are twice as far apart do not count as repeated.
+const REPAIR_DELAY_MAX: Duration = Duration::from_secs(3600);
+
 /// The snapshots that a replica is receiving or has partly received.
 #[derive(Debug)]
 pub(crate) struct IncomingSnapshots {
     generation_max: Generation,
     current: Option<Download>,
     partial: Option<Partial>,
+    /// The number of repeated repairs, and the time of the last one.
+    repairs: Option<(u32, Time)>,
 }
 
 /// The result of handling a leader's snapshot offer.
@@ -44,7 +52,7 @@ pub(crate) enum OfferResult {
     Outdated,
     /// A download into this generation has started.
     Started(Generation),
-    /// The manifest cannot be decoded, or the current download continues.
+    /// The manifest cannot be decoded, the current download continues, or a repair must wait.
     Ignored,
 }
 
@@ -124,6 +132,16 @@ impl IncomingSnapshots {
         self.current.is_none() && self.partial.is_none()
     }
 
+    pub fn is_downloading(&self) -> bool {
+        self.current.is_some()
+    }
+
+    /// Allocates a generation that has never been used.
+    pub fn next_generation(&mut self) -> Generation {
+        self.generation_max = Generation(self.generation_max.get() + 1);
+        self.generation_max
+    }
+
     /// Takes the complete download that raft-rs is installing.
     pub fn take_complete(&mut self) -> (Generation, SnapshotManifest) {
         let download = self.current.take();
@@ -133,7 +151,20 @@ impl IncomingSnapshots {
     }
 
     pub fn new(generation_max: Generation) -> Self {
-        Self { generation_max, current: None, partial: None }
+        Self { generation_max, current: None, partial: None, repairs: None }
+    }
+
+    /// Records that damaged data was replaced.
+    pub fn note_repair(&mut self, now: Time) {
+        let recent = self.repairs.filter(|(_, at)| now.since(*at) < 2 * REPAIR_DELAY_MAX);
+        self.repairs = Some((recent.map_or(0, |(count, _)| count) + 1, now));
+    }
+
+    pub fn is_repair_delayed(&self, now: Time) -> bool {
+        let Some((count, at)) = self.repairs else { return false };
+        let Some(doublings) = count.checked_sub(IMMEDIATE_REPAIRS) else { return false };
+        let delay = Duration::from_secs(2_u64.saturating_pow(doublings));
+        now.since(at) < delay.min(REPAIR_DELAY_MAX)
     }
 }
 
@@ -175,6 +206,11 @@ impl IncomingSnapshots {
             leadership.note_leader_contact(turn);
         }
 
+        let is_delayed = raft.is_damaged() && self.is_repair_delayed(turn.now);
+        if is_delayed || raft.is_older_than_requested(message) {
+            return OfferResult::Ignored;
+        }
+
         if let Some(incoming) = &mut self.current {
             if incoming.manifest == manifest {
                 incoming.offer = message.clone();
@@ -207,8 +243,7 @@ impl IncomingSnapshots {
                 if let Some(partial) = partial {
                     raft.sweep_generation(partial.generation, turn);
                 }
-                self.generation_max = Generation(self.generation_max.get() + 1);
-                self.generation_max
+                self.next_generation()
             }
         };
 

@@ -54,7 +54,9 @@ impl<R> Host<R> {
             let fitness_of = |voter| {
                 let node = replica.raft.node_of(voter).filter(|node| is_better(*node))?;
                 let fitness = self.peer_fitness(node, turn.now)?;
-                Some(if replica.raft.needs_snapshot(voter) { Fitness::LastResort } else { fitness })
+                let lacks_data = replica.raft.needs_snapshot(voter)
+                    || replica.rebuilder.damaged.contains(&voter);
+                Some(if lacks_data { Fitness::LastResort } else { fitness })
             };
             let fittest_above = |floor| {
                 fittest_successor(replica, |id| fitness_of(id).filter(|it| Some(*it) > floor), turn)

@@ -268,10 +268,12 @@ impl<R> Host<R> {
         !self.transferring.is_empty()
     }
 
-    /// Returns the bytes of committed but unapplied entries.
+    /// Returns the bytes of committed but unapplied entries. Slowing writes down would not help a
+    /// damaged replica, so its entries do not count.
     pub fn unapplied_bytes(&self) -> u64 {
         let replicas = self.unapplied.iter().filter_map(|group| self.replicas.get(*group));
-        replicas.map(|replica| replica.machine.unapplied_bytes()).sum()
+        let working = replicas.filter(|replica| !replica.raft.is_damaged());
+        working.map(|replica| replica.machine.unapplied_bytes()).sum()
     }
 
     /// Handles a Raft message. A message for a replica that does not exist here is dropped, and

@@ -171,6 +171,16 @@ impl Trio {
         self.nodes[number] = self.boot(number, store);
     }
 
+    /// Returns a copy of a node's disk.
+    pub fn disk(&self, number: usize) -> MemoryStore {
+        self.nodes[number].store.clone()
+    }
+
+    /// Replaces a node's disk. Restart the node before its next turn.
+    pub fn restore_disk(&mut self, number: usize, disk: MemoryStore) {
+        self.nodes[number].store = disk;
+    }
+
     /// Makes every later read on a node miss the cache.
     pub fn disable_cache(&mut self, number: usize) {
         self.nodes[number].store.is_cold = true;
@@ -332,6 +342,7 @@ impl Trio {
             Effect::DropSnapshot { .. }
             | Effect::CancelDigest { .. }
             | Effect::SweepGeneration { .. }
+            | Effect::Rebuild(_)
             | Effect::LoadChanged(_)
             | Effect::HealthChanged(_)
             | Effect::DataReplaced { .. }

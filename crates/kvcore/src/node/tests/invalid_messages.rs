@@ -304,7 +304,7 @@ fn late_digests_from_an_earlier_comparison_are_ignored() {
                 replica,
                 index,
                 digest: None,
-                generation: Default::default(),
+                origin: Default::default(),
             };
             trio.deliver(leader, from, late);
         }

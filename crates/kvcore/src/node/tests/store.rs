@@ -22,7 +22,7 @@ use crate::storage::{
 };
 
 /// The contents of one node's disk.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct MemoryStore {
     /// Log entries by group and index.
     pub log: BTreeMap<(GroupId, u64), Entry>,

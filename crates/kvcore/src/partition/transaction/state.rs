@@ -44,6 +44,14 @@ impl TransactionState {
         self.intents > 0 || self.decisions > 0
     }
 
+    /// Records that all locks, intents and decisions are gone.
+    pub(in crate::partition) fn forget_rows(&mut self) {
+        self.locks = LockMask::default();
+        self.intents = 0;
+        self.writing_intents = 0;
+        self.decisions = 0;
+    }
+
     pub(in crate::partition) fn counters(&self) -> [u64; 4] {
         [self.intents, self.writing_intents, self.decisions, self.last_ticket.get()]
     }

@@ -1,8 +1,13 @@
 //! Tests of the decisions of nodes that rejoin automatically, against group 0's rules.
 
 use super::*;
+use crate::decisions::maintenance;
 use crate::decisions::readiness::{self, LocalGroup};
-use crate::decisions::rejoin::{DiscardObstacle, RejoinStep, check_discard, next_step};
+use crate::decisions::rejoin::{
+    DiscardObstacle, RejoinStep, ReplacementObstacle, check_deletion, check_discard,
+    check_self_replacement, next_step,
+};
+use crate::decisions::survey::Survey;
 use crate::report::{NodeReport, RaftReport, RaftRole, ReplicaReport, Reports};
 
 impl Log {
@@ -45,7 +50,9 @@ impl Log {
                     role: if rank == 0 { RaftRole::Leader } else { RaftRole::Follower },
                     voters: owners.iter().map(|owner| owner.node).collect(),
                     replica: owner.replica.get(),
+                    leader: Some(owners[0].node),
                     commit: index,
+                    applied: index,
                     last: index,
                     ..RaftReport::default()
                 };
@@ -184,4 +191,67 @@ fn an_evicted_node_discards_its_data_only_when_all_owners_are_healthy_and_verifi
         origin: None,
     });
     assert_eq!(check(&log, &own, &healthy), Err(DiscardObstacle::Recovered));
+}
+
+/// Marks all replicas of a node as damaged.
+fn damage(reports: &mut Reports, node: u128) {
+    let replicas = &mut reports.get_mut(&id(node)).unwrap().replicas;
+    replicas.iter_mut().for_each(|replica| replica.raft.is_damaged = true);
+}
+
+#[test]
+fn a_corrupt_store_is_replaced_only_beside_a_majority_with_an_intact_replica() {
+    let log = Log::new(3);
+    let name = registration(1, "a").name;
+    let check = |reports: &Reports| check_self_replacement(&log.state, &name, reports);
+    let mut reports = log.healthy_reports(10);
+    assert_eq!(check(&reports), Ok(id(1)));
+
+    let mut one_down = reports.clone();
+    one_down.remove(&id(2));
+    assert_eq!(check(&one_down), Err(ReplacementObstacle::MembershipNeedsIt));
+
+    damage(&mut reports, 2);
+    assert_eq!(check(&reports), Ok(id(1)));
+    damage(&mut reports, 3);
+    assert_eq!(check(&reports), Err(ReplacementObstacle::PartitionsNeedIt));
+}
+
+#[test]
+fn a_corrupt_store_is_deleted_only_when_its_replacement_is_verified_and_intact() {
+    let mut log = Log::new(6);
+    let check = |log: &Log, reports: &Reports| check_deletion(&log.state, id(1), reports);
+    assert_eq!(check(&log, &log.healthy_reports(10)), Err(DiscardObstacle::StillMember));
+
+    let plan = log.plan(&[Change::Remove(id(1))]);
+    log.serve(plan);
+    log.submit(ClusterCommand::RetireGroup0 { epoch: log.state.epoch() });
+    let mut reports = log.healthy_reports(20);
+    assert!(matches!(check(&log, &reports), Err(DiscardObstacle::Unverified(_))));
+
+    log.finish(plan);
+    assert_eq!(check(&log, &reports), Ok(()));
+    damage(&mut reports, 2);
+    assert!(matches!(check(&log, &reports), Err(DiscardObstacle::Unhealthy(_))));
+}
+
+#[test]
+fn a_damaged_replica_votes_but_counts_as_missing() {
+    let log = Log::new(3);
+    let state = &log.state;
+    let survey = |reports: &Reports| Survey { state, reports, is_live: |_| true }.partitions();
+    let mut reports = log.healthy_reports(10);
+    assert!(survey(&reports).stopped_by_node.is_empty());
+    assert_eq!(maintenance::check(state, id(2), &reports, &reports), Ok(()));
+
+    damage(&mut reports, 1);
+    assert!(survey(&reports).stopped_by_node.keys().eq(&[id(2), id(3)]));
+    assert!(maintenance::check(state, id(2), &reports, &reports).is_err());
+    assert_eq!(maintenance::check(state, id(1), &reports, &reports), Ok(()));
+
+    damage(&mut reports, 2);
+    damage(&mut reports, 3);
+    let partitions = survey(&reports);
+    assert_eq!(partitions.unreadable, partitions.groups);
+    assert_eq!((partitions.with_leader(), partitions.without_majority()), (0, 0));
 }

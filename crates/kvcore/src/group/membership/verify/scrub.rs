@@ -1,25 +1,48 @@
 //! Scrubs: comparisons of all voters that no move waits for.
 
+use std::time::Duration;
+
 use migration::ComparisonRoles;
 use placement::NodeId;
 
 use super::super::digests::PendingComparison;
 use super::super::own_digest::{OwnDigest, Purpose};
 use super::Verifier;
+use crate::event::Effect;
 use crate::group::raft_group::RaftGroup;
 use crate::group::replication::leadership::Leadership;
 use crate::group::turn::Turn;
 use crate::group::write::propose::Proposer;
+use crate::message::PeerMessage;
 use crate::storage::Comparison;
 
+/// The pause before a scrub is requested or attempted again.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
 impl Verifier {
+    /// Asks the leader for a scrub if this follower's data needs a comparison.
+    pub fn request_comparison<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        let is_due = raft.needs_comparison() && !raft.is_damaged() && turn.now >= self.next_attempt;
+        if let Some(to) = raft.leader_node().filter(|_| is_due && !raft.is_leader()) {
+            self.next_attempt = turn.now + RETRY_INTERVAL;
+            let message = PeerMessage::ComparisonRequest { group: raft.group };
+            turn.effects.push(Effect::Send { to, message });
+        }
+    }
+
+    /// Handles a follower's request for a scrub.
+    pub fn comparison_requested(&mut self, raft: &RaftGroup, from: NodeId) {
+        let is_member = raft.configuration().members.iter().any(|member| member.node == from);
+        self.is_requested |= is_member && raft.is_leader();
+    }
+
     /// Returns whether a scrub is in progress.
     pub fn is_scrubbing(&self) -> bool {
         self.pending.as_ref().is_some_and(PendingComparison::is_scrub)
     }
 
     /// Returns whether a scrub should start: all voters are available, and they were last compared
-    /// before `due_ms` or a difference needs to be checked again.
+    /// before `due_ms`, a difference needs to be checked again, or a replica was repaired.
     pub fn is_scrub_due<R>(
         &self,
         raft: &RaftGroup,
@@ -34,7 +57,8 @@ impl Verifier {
             None => differ,
         };
         let is_for_move = |own: &OwnDigest| own.purpose == Purpose::Move && own.is_computing();
-        (at_ms < due_ms || needs_update)
+        (at_ms < due_ms || needs_update || self.is_requested || raft.needs_comparison())
+            && turn.now >= self.next_attempt
             // A new comparison would replace the one in progress, which a move may be waiting for.
             && self.pending.is_none()
             && !self.own.as_ref().is_some_and(is_for_move)

@@ -1,0 +1,184 @@
+//! Schedules the rebuilds of a damaged replica. [`crate::rebuild`] has the rules.
+//!
+//! While no snapshot is arriving, the replica surveys the other members once a second. The survey
+//! shows whether to keep waiting for a snapshot or to start a rebuild.
+
+use std::time::Duration;
+
+use placement::NodeId;
+
+use crate::event::Effect;
+use crate::group::raft_group::RaftGroup;
+use crate::group::turn::Turn;
+use crate::ids::{Generation, ReplicaId};
+use crate::message::PeerMessage;
+use crate::rebuild::{self, Basis, Outcome, Rebuilt, ReplicaState, RowRange, Task};
+use crate::time::Time;
+
+/// The pause between two surveys, and the timeout of a survey. Scaled with the election timeout.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a failed attempt doubles up to this many times.
+const DOUBLINGS_MAX: u32 = 3;
+
+/// The repair of one damaged replica.
+#[derive(Debug, Default)]
+pub(crate) struct Rebuilder {
+    phase: Phase,
+    failures: u32,
+    attempt_not_before: Time,
+    /// The ranges that the last attempt could not read anywhere.
+    unreadable: Vec<RowRange>,
+    /// Once an operator has given up those ranges: the evicted members, which cannot object.
+    discard_without: Option<Vec<NodeId>>,
+    /// Whether the last survey has shown that the leader cannot send the requested snapshot.
+    pub is_request_futile: bool,
+    /// The other members that the last survey has found damaged. They cannot take over the leadership.
+    pub damaged: Vec<ReplicaId>,
+}
+
+#[derive(Debug, Default)]
+enum Phase {
+    #[default]
+    Idle,
+    Waiting {
+        until: Time,
+    },
+    Surveying {
+        until: Time,
+        states: Vec<ReplicaState>,
+    },
+    Running(Generation),
+    /// The replica switches to the generation when it is next driven.
+    Finished(Generation, Box<Rebuilt>),
+}
+
+impl Rebuilder {
+    /// Returns whether the replica must stay at its applied index.
+    pub fn is_running(&self) -> bool {
+        matches!(self.phase, Phase::Running(_) | Phase::Finished(..))
+    }
+
+    pub fn unreadable(&self) -> &[RowRange] {
+        &self.unreadable
+    }
+
+    /// Starts a survey when one is due. Returns the responses of a survey that has ended.
+    pub fn survey<R>(
+        &mut self,
+        raft: &RaftGroup,
+        turn: &mut Turn<'_, R>,
+    ) -> Option<Vec<ReplicaState>> {
+        let next = turn.now + turn.settings.scaled(SURVEY_INTERVAL);
+        let others = || raft.configuration().members.iter().filter(|it| it.replica != raft.id);
+
+        match &mut self.phase {
+            Phase::Idle => self.phase = Phase::Waiting { until: next },
+            Phase::Waiting { until } if turn.now >= *until => {
+                for member in others() {
+                    let message = PeerMessage::ReplicaQuery { group: raft.group };
+                    turn.effects.push(Effect::Send { to: member.node, message });
+                }
+                self.phase = Phase::Surveying { until: next, states: Vec::new() };
+            }
+            Phase::Surveying { until, states }
+                if turn.now >= *until || states.len() >= others().count() =>
+            {
+                let states = std::mem::take(states);
+                self.phase = Phase::Waiting { until: next };
+                return Some(states);
+            }
+            Phase::Waiting { .. }
+            | Phase::Surveying { .. }
+            | Phase::Running(_)
+            | Phase::Finished(..) => {}
+        }
+        None
+    }
+
+    /// Records another member's response to the survey.
+    pub fn note_state(&mut self, state: ReplicaState) {
+        if let Phase::Surveying { states, .. } = &mut self.phase {
+            states.retain(|known| known.source.member != state.source.member);
+            states.push(state);
+        }
+    }
+
+    pub fn is_attempt_due(&self, now: Time) -> bool {
+        now >= self.attempt_not_before
+    }
+
+    /// Starts an attempt after a survey.
+    pub fn start<R>(
+        &mut self,
+        raft: &RaftGroup,
+        (own, others): (&ReplicaState, &[ReplicaState]),
+        basis: Basis,
+        generation: Generation,
+        turn: &mut Turn<'_, R>,
+    ) {
+        let partition = raft.group.partition().expect("group 0 has no rows that could be damaged");
+        let truncated = raft.log().record.truncated.index;
+        let is_allowed = |evicted: &Vec<NodeId>| {
+            rebuild::may_discard(own, truncated, others, raft.configuration(), evicted)
+        };
+        let is_discarding =
+            !self.unreadable.is_empty() && self.discard_without.as_ref().is_some_and(is_allowed);
+
+        let unreadable = self.unreadable.clone();
+        let task = Task { partition, generation, basis, unreadable, is_discarding };
+        turn.effects.push(Effect::Rebuild(Box::new(task)));
+        self.phase = Phase::Running(generation);
+    }
+
+    pub fn attempt_ended<R>(
+        &mut self,
+        raft: &RaftGroup,
+        generation: Generation,
+        outcome: Outcome,
+        turn: &mut Turn<'_, R>,
+    ) {
+        if !matches!(self.phase, Phase::Running(running) if running == generation) {
+            // The generation was swept when the attempt was cancelled.
+            return;
+        }
+
+        match outcome {
+            Outcome::Rebuilt(rebuilt) => {
+                self.phase = Phase::Finished(generation, rebuilt);
+                return;
+            }
+            Outcome::Unreadable(ranges) => self.unreadable = ranges,
+            Outcome::Failed => {}
+        }
+
+        raft.sweep_generation(generation, turn);
+        self.phase = Phase::Idle;
+        self.attempt_not_before =
+            turn.now + SURVEY_INTERVAL * 2_u32.pow(self.failures.min(DOUBLINGS_MAX));
+        self.failures = self.failures.saturating_add(1);
+    }
+
+    /// Takes a complete generation, and forgets the damage.
+    pub fn take_finished(&mut self) -> Option<(Generation, Rebuilt)> {
+        let Phase::Finished(generation, rebuilt) = &self.phase else { return None };
+        let finished = (*generation, Rebuilt::clone(rebuilt));
+        *self = Self::default();
+        Some(finished)
+    }
+
+    /// Lets the next attempts give up the unreadable ranges.
+    pub fn allow_discard(&mut self, evicted: Vec<NodeId>) {
+        if !self.unreadable.is_empty() {
+            self.discard_without = Some(evicted);
+            self.attempt_not_before = Time::ZERO;
+        }
+    }
+
+    /// Ends any attempt, and forgets the results of earlier ones.
+    pub fn cancel<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        if let Phase::Running(generation) | Phase::Finished(generation, _) = self.phase {
+            raft.sweep_generation(generation, turn);
+        }
+        *self = Self::default();
+    }
+}

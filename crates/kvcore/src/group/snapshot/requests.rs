@@ -1,0 +1,77 @@
+//! A damaged follower's request for a snapshot, on the follower and on its leader.
+
+use raft::eraftpb::{Message, MessageType};
+use raft::{INVALID_INDEX, ProgressState};
+
+use crate::group::raft_group::RaftGroup;
+use crate::group::turn::Turn;
+use crate::ids::{LogIndex, ReplicaId};
+use crate::level::Level;
+
+impl RaftGroup {
+    /// Requests a snapshot of the whole local log from the leader. Called repeatedly until it arrives.
+    pub fn request_snapshot(&mut self) {
+        if !self.is_leader() {
+            // raft-rs rejects the request while there is no leader or a snapshot is pending.
+            let _ = self.raw.request_snapshot();
+        }
+    }
+
+    /// Returns the index that the requested snapshot must include, or 0 without a request.
+    pub fn requested_snapshot(&self) -> LogIndex {
+        LogIndex(self.raw.raft.pending_request_snapshot)
+    }
+
+    /// Makes this follower accept entries again.
+    pub fn withdraw_snapshot_request(&mut self) {
+        self.raw.raft.pending_request_snapshot = INVALID_INDEX;
+    }
+
+    /// Returns whether a message offers a snapshot that is older than the requested one. raft-rs would
+    /// install it, and so drop entries that this follower has acknowledged.
+    pub fn is_older_than_requested(&self, message: &Message) -> bool {
+        let droppable = self.committed()..self.requested_snapshot();
+        message.get_msg_type() == MessageType::MsgSnapshot
+            && droppable.contains(&LogIndex(message.get_snapshot().get_metadata().index))
+    }
+
+    /// A damaged replica's snapshot would fail. Before rebuilds, it is the only chance of a repair.
+    pub fn may_offer_snapshots<R>(&self, turn: &Turn<'_, R>) -> bool {
+        !self.is_damaged() || turn.level < Level::MERGED_REBUILDS
+    }
+
+    /// Treats a follower as lacking the snapshot that is being sent to it. A damaged follower may
+    /// have the whole log, and its transfer would then look complete before it has begun. Lowering
+    /// the match index is safe, because a snapshot holds only committed entries.
+    pub fn note_snapshot_sent(&mut self, offer: &Message) {
+        let index = offer.get_snapshot().get_metadata().index;
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(offer.to) {
+            progress.matched = progress.matched.min(index.saturating_sub(1));
+        }
+    }
+
+    /// Ends a follower's request for a snapshot once it acknowledges the requested index. raft-rs
+    /// would send another snapshot. A follower that still needs one repeats its request.
+    pub fn end_snapshot_request(&mut self, follower: ReplicaId, acknowledged: LogIndex) {
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(follower.get())
+            && progress.pending_request_snapshot <= acknowledged.get()
+        {
+            progress.pending_request_snapshot = INVALID_INDEX;
+        }
+    }
+
+    /// Ends a request that this leader cannot serve, after the follower has responded to a heartbeat.
+    /// A follower with a request repeats the request instead.
+    pub fn note_request_withdrawn(&mut self, follower: ReplicaId) {
+        let servable = match self.is_damaged() {
+            true => INVALID_INDEX,
+            false => self.log().progress.applied.index.get(),
+        };
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(follower.get())
+            && progress.pending_request_snapshot > servable
+            && progress.state != ProgressState::Snapshot
+        {
+            progress.pending_request_snapshot = INVALID_INDEX;
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Combines the pages of several replicas into the rows of one generation.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use placement::NodeId;
+
+use super::{Outcome, Page, Rebuilt, RowKey, RowRange, SourcePage, Task};
+use crate::partition::Recount;
+
+/// The last listed range is widened to cover any further ones.
+const RANGES_MAX: usize = 8;
+
+/// One pass over a partition's rows.
+///
+/// For each [`Merge::position`], the driver reads the local page. If that is incomplete, the driver
+/// requests the same range from the sources, until one [fills](Merge::fills) it. It stores the rows
+/// that [`Merge::add`] returns.
+#[derive(Debug)]
+pub struct Merge {
+    task: Task,
+    stage: Stage,
+    position: RowKey,
+    unreadable: Vec<RowRange>,
+    copied_from: Option<NodeId>,
+    /// Present while rows are being discarded.
+    recount: Option<Recount>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// Tries the first range that was unreadable, which is cheaper than a pass that fails again.
+    Probing,
+    Copying,
+    /// The attempt has failed. It continues only to list the unreadable ranges.
+    Listing,
+}
+
+impl Merge {
+    #[must_use]
+    pub fn new(task: Task) -> Self {
+        let (stage, position) = match task.unreadable.first().filter(|_| !task.is_discarding) {
+            Some(first) => (Stage::Probing, first.from.clone()),
+            None => (Stage::Copying, RowKey::START),
+        };
+        let loses = |from: &[u8], to: &[u8]| {
+            let rows = RowRange { from: RowKey::new(true, from), to: RowKey::new(true, to) };
+            task.unreadable.iter().any(|range| range.overlaps(&rows))
+        };
+        let recount = task.is_discarding.then(|| Recount::new(task.basis.state, loses));
+        Self { task, stage, position, unreadable: Vec::new(), copied_from: None, recount }
+    }
+
+    #[must_use]
+    pub fn task(&self) -> &Task {
+        &self.task
+    }
+
+    /// Returns where the next page starts, or `None` at the end.
+    #[must_use]
+    pub fn position(&self) -> Option<&RowKey> {
+        Some(&self.position).filter(|position| **position < RowKey::END)
+    }
+
+    /// Returns whether a source's page has all rows that the local page lacks, as far as it extends.
+    #[must_use]
+    pub fn fills(&self, own: &Page, other: &SourcePage) -> bool {
+        self.is_usable(own, other) && other.page.is_complete()
+    }
+
+    fn is_usable(&self, own: &Page, other: &SourcePage) -> bool {
+        let basis = &self.task.basis;
+        own.unchanged_since.is_some_and(|since| (since..=basis.index).contains(&other.applied))
+            && basis.sources.contains(&other.source)
+            && other.page.to > self.position
+    }
+
+    /// Takes the pages that start at the position. Returns the rows to store, in order.
+    pub fn add(&mut self, own: Page, others: Vec<SourcePage>) -> Vec<(RowKey, Bytes)> {
+        let page = self.combine(own, others);
+        let range = RowRange { from: self.position.clone(), to: page.to.clone() };
+        self.position = page.to.clone();
+
+        match (self.stage, page.is_complete()) {
+            (Stage::Probing, true) => {
+                self.stage = Stage::Copying;
+                self.position = RowKey::START;
+                return Vec::new();
+            }
+            (Stage::Probing, false) => {
+                self.stage = Stage::Listing;
+                self.position = RowKey::END;
+                self.unreadable.clone_from(&self.task.unreadable);
+            }
+            (Stage::Copying | Stage::Listing, true) => {}
+            (Stage::Copying | Stage::Listing, false) => self.note_unreadable(range.clone()),
+        }
+        if self.stage == Stage::Listing {
+            return Vec::new();
+        }
+
+        let rows = page.rows.into_iter().filter(|(key, _)| range.contains(key));
+        let mut rows: Vec<_> = rows.filter_map(|(key, value)| Some((key, value?))).collect();
+        if let Some(recount) = &mut self.recount {
+            rows.retain(|(key, value)| recount.admit(key.is_system(), key.key(), value));
+        }
+        rows
+    }
+
+    /// Lays the local rows over those of the usable sources.
+    fn combine(&mut self, own: Page, mut others: Vec<SourcePage>) -> Page {
+        others.retain(|other| self.is_usable(&own, other));
+        let mut combined = Page { rows: BTreeMap::new(), to: own.to, ..own };
+        if let Some(complete) = others.iter().position(|other| other.page.is_complete()) {
+            others = vec![others.swap_remove(complete)];
+            combined.unchanged_since = None;
+        }
+
+        for SourcePage { source, page, .. } in others {
+            self.copied_from.get_or_insert(source.member.node);
+            combined.to = combined.to.min(page.to);
+            combined.rows.extend(page.rows);
+        }
+        combined.rows.extend(own.rows);
+        combined
+    }
+
+    fn note_unreadable(&mut self, range: RowRange) {
+        let is_given_up =
+            self.task.is_discarding && self.task.unreadable.iter().any(|it| it.covers(&range));
+        if !is_given_up {
+            self.stage = Stage::Listing;
+        }
+
+        let is_full = self.unreadable.len() == RANGES_MAX;
+        match self.unreadable.last_mut() {
+            Some(last) if is_full || last.to == range.from => last.to = range.to,
+            Some(_) | None => self.unreadable.push(range),
+        }
+    }
+
+    /// Returns the outcome after the last page. The driver makes the generation durable before it
+    /// reports [`Outcome::Rebuilt`].
+    #[must_use]
+    pub fn finish(self) -> Outcome {
+        assert!(self.position().is_none(), "a merge ends after its last page");
+        let state = match self.recount {
+            _ if self.stage == Stage::Listing => return Outcome::Unreadable(self.unreadable),
+            // Everything was readable after all, so nothing may be left out.
+            Some(_) if self.unreadable.is_empty() => return Outcome::Unreadable(Vec::new()),
+            Some(recount) => recount.finish(),
+            None => self.task.basis.state,
+        };
+
+        let index = self.task.basis.index;
+        let copied_from = self.copied_from;
+        Outcome::Rebuilt(Box::new(Rebuilt {
+            index,
+            state,
+            copied_from,
+            discarded: self.unreadable,
+        }))
+    }
+}

@@ -1,0 +1,161 @@
+//! Rebuilds a damaged replica from what it and the other replicas can still read (ADR 52).
+//!
+//! A rebuild writes a new generation with the state at one log index. It takes every row that the
+//! replica can read itself. The other rows have not changed since the damaged file was written, so
+//! any replica whose applied index lies between then and the rebuild's index has the same values.
+//!
+//! [`choose_basis`] and [`may_discard`] decide from a survey of the replicas. A driver then reads
+//! [`Page`]s, and [`Merge`] decides which rows it stores.
+
+mod merge;
+mod rows;
+#[cfg(test)]
+mod tests;
+
+use placement::{NodeId, PartitionId};
+use serde::{Deserialize, Serialize};
+
+pub use self::merge::Merge;
+pub use self::rows::{Page, RowKey, RowRange};
+use crate::configuration::{Configuration, Member};
+use crate::ids::{Generation, LogIndex};
+use crate::partition::PartitionState;
+
+/// A replica's response to a survey.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaState {
+    pub source: Source,
+    pub data: DataState,
+    pub applied: LogIndex,
+    /// The last entry in the log.
+    pub last: LogIndex,
+    /// The partition's metadata at `applied`.
+    pub state: PartitionState,
+}
+
+/// What a replica knows about its data. Variants are encoded by position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DataState {
+    /// No damage is known.
+    Healthy,
+    /// Some rows are unreadable. The others are right.
+    Damaged,
+    /// Even the readable rows may be wrong.
+    Untrusted,
+}
+
+/// One generation of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    pub member: Member,
+    pub generation: Generation,
+}
+
+/// A page, with the replica and the applied index at which it was read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourcePage {
+    pub source: Source,
+    pub applied: LogIndex,
+    pub page: Page,
+}
+
+/// The state that a rebuild produces, and where its rows come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Basis {
+    pub index: LogIndex,
+    /// The partition's metadata at `index`.
+    pub state: PartitionState,
+    /// The local replica, unless its rows are older than `index`.
+    pub own: Option<Source>,
+    /// The replicas that may supply the other rows, most recent first.
+    pub sources: Vec<Source>,
+}
+
+/// One attempt to rebuild a replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Task {
+    pub partition: PartitionId,
+    /// The generation to fill.
+    pub generation: Generation,
+    pub basis: Basis,
+    /// The ranges that the previous attempt could not read anywhere.
+    pub unreadable: Vec<RowRange>,
+    /// Whether an operator has given up those ranges.
+    pub is_discarding: bool,
+}
+
+/// The result of a [`Task`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The generation is complete and durable.
+    Rebuilt(Box<Rebuilt>),
+    /// No source could supply these ranges.
+    Unreadable(Vec<RowRange>),
+    /// The driver failed, which says nothing about the data.
+    Failed,
+}
+
+/// Describes a complete generation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rebuilt {
+    pub index: LogIndex,
+    pub state: PartitionState,
+    /// The first other node that supplied rows.
+    pub copied_from: Option<NodeId>,
+    /// The ranges that were given up.
+    pub discarded: Vec<RowRange>,
+}
+
+/// Decides how a damaged replica is rebuilt. Returns `None` if a healthy voter has its state or can
+/// reach it, and so will send a snapshot. The replica has the committed entries up to `committed`.
+#[must_use]
+pub fn choose_basis(
+    own: &ReplicaState,
+    committed: LogIndex,
+    others: &[ReplicaState],
+    configuration: &Configuration,
+) -> Option<Basis> {
+    let healthy = || others.iter().filter(|other| other.data == DataState::Healthy);
+    let is_voter = |other: &ReplicaState| configuration.is_voter(other.source.member.replica);
+    if healthy().any(|other| is_voter(other) && other.last >= own.applied) {
+        return None;
+    }
+
+    // A learner cannot lead, so it sends no snapshot.
+    let is_ahead =
+        |other: &&ReplicaState| (own.applied.next()..=committed).contains(&other.applied);
+    if let Some(&ReplicaState { source, applied, state, .. }) = healthy().find(is_ahead) {
+        return Some(Basis { index: applied, state, own: None, sources: vec![source] });
+    }
+
+    let mut sources: Vec<_> = others.iter().collect();
+    sources.retain(|other| other.data != DataState::Untrusted && other.applied <= own.applied);
+    sources.sort_by_key(|other| std::cmp::Reverse(other.applied));
+    let sources = sources.iter().map(|other| other.source).collect();
+    Some(Basis { index: own.applied, state: own.state, own: Some(own.source), sources })
+}
+
+/// Returns whether a replica may give up rows. Every other member must then need a snapshot from it,
+/// or be `evicted`, so that no replica continues with the lost rows. The replica's log starts after
+/// `truncated`.
+#[must_use]
+pub fn may_discard(
+    own: &ReplicaState,
+    truncated: LogIndex,
+    others: &[ReplicaState],
+    configuration: &Configuration,
+    evicted: &[NodeId],
+) -> bool {
+    let needs_snapshot = |other: &ReplicaState| match other.data {
+        DataState::Healthy => other.last < truncated,
+        DataState::Damaged => other.applied <= own.applied,
+        DataState::Untrusted => true,
+    };
+    let is_accounted_for = |member: &Member| {
+        let state = others.iter().find(|other| other.source.member == *member);
+        state.map_or(evicted.contains(&member.node), needs_snapshot)
+    };
+
+    let mut members = configuration.members.iter();
+    members.all(|member| *member == own.source.member || is_accounted_for(member))
+}

@@ -1,0 +1,175 @@
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::*;
+use crate::ids::ReplicaId;
+
+const INDEX: LogIndex = LogIndex(20);
+
+fn source(number: u64) -> Source {
+    let member = Member { replica: ReplicaId(number), node: NodeId::from_u128(number.into()) };
+    Source { member, generation: Generation(1) }
+}
+
+fn state(number: u64, data: DataState, applied: u64) -> ReplicaState {
+    let applied = LogIndex(applied);
+    let state = PartitionState::default();
+    ReplicaState { source: source(number), data, applied, last: applied, state }
+}
+
+/// Three voters, and the learner 4.
+fn configuration() -> Configuration {
+    let mut configuration = Configuration::of_voters(&[1, 2, 3].map(|it| source(it).member));
+    configuration.members.push(source(4).member);
+    configuration.learners.push(ReplicaId(4));
+    configuration
+}
+
+fn key(text: &str) -> RowKey {
+    RowKey::new(false, text.as_bytes())
+}
+
+fn page(to: RowKey, rows: &[(&str, Option<&'static str>)], since: Option<u64>) -> Page {
+    let rows = rows.iter().map(|(name, value)| (key(name), value.map(Bytes::from))).collect();
+    Page { to, rows, unchanged_since: since.map(LogIndex) }
+}
+
+fn of(number: u64, applied: u64, page: Page) -> SourcePage {
+    SourcePage { source: source(number), applied: LogIndex(applied), page }
+}
+
+fn task() -> Task {
+    let state = PartitionState::default();
+    let basis =
+        Basis { index: INDEX, state, own: Some(source(1)), sources: vec![source(2), source(3)] };
+    let partition = PartitionId::new(0);
+    Task {
+        partition,
+        generation: Generation(2),
+        basis,
+        unreadable: Vec::new(),
+        is_discarding: false,
+    }
+}
+
+#[test]
+fn a_replica_waits_for_a_healthy_voter_and_otherwise_uses_the_replicas_that_are_not_ahead() {
+    let own = state(1, DataState::Damaged, 20);
+    let choose =
+        |others: &[ReplicaState]| choose_basis(&own, LogIndex(22), others, &configuration());
+    let sources = |others: &[ReplicaState]| choose(others).map(|basis| basis.sources);
+
+    assert_eq!(choose(&[state(2, DataState::Healthy, 20)]), None);
+    assert_eq!(choose(&[ReplicaState { last: INDEX, ..state(2, DataState::Healthy, 5) }]), None);
+    let behind = [state(2, DataState::Healthy, 5), state(3, DataState::Damaged, 20)];
+    assert_eq!(sources(&behind), Some(vec![source(3), source(2)]));
+    let unusable = [state(2, DataState::Damaged, 21), state(3, DataState::Untrusted, 20)];
+    assert_eq!(sources(&unusable), Some(Vec::new()));
+
+    let copy = choose(&[state(4, DataState::Healthy, 22)]).unwrap();
+    assert_eq!((copy.index, copy.own, copy.sources), (LogIndex(22), None, vec![source(4)]));
+    assert_eq!(sources(&[state(4, DataState::Healthy, 23)]), Some(Vec::new()));
+}
+
+#[test]
+fn rows_are_discarded_only_if_no_other_member_could_continue_with_them() {
+    let own = state(1, DataState::Damaged, 20);
+    let may = |third: Option<ReplicaState>, evicted: &[NodeId]| {
+        let others = [state(2, DataState::Damaged, 20), state(4, DataState::Untrusted, 25)];
+        let others: Vec<_> = others.into_iter().chain(third).collect();
+        may_discard(&own, LogIndex(10), &others, &configuration(), evicted)
+    };
+
+    assert!(may(Some(state(3, DataState::Damaged, 12)), &[]));
+    assert!(!may(Some(state(3, DataState::Damaged, 21)), &[]));
+    assert!(may(Some(state(3, DataState::Healthy, 9)), &[]));
+    assert!(!may(Some(state(3, DataState::Healthy, 10)), &[]));
+    assert!(!may(None, &[]));
+    assert!(may(None, &[source(3).member.node]));
+}
+
+#[test]
+fn local_rows_take_precedence_over_those_of_an_older_source() {
+    let mut merge = Merge::new(task());
+    let own = page(RowKey::END, &[("b", Some("new")), ("c", None), ("x", Some("later"))], Some(10));
+    let older = page(key("m"), &[("a", Some("old")), ("b", Some("old")), ("c", Some("old"))], None);
+
+    let rows = merge.add(own, vec![of(2, 10, older)]);
+    assert_eq!(rows, [(key("a"), Bytes::from("old")), (key("b"), Bytes::from("new"))]);
+    assert_eq!(merge.position(), Some(&key("m")));
+}
+
+#[test]
+fn a_source_counts_only_between_the_damaged_file_and_the_index_of_the_rebuild() {
+    let merge = Merge::new(task());
+    let own = page(RowKey::END, &[], Some(10));
+    let fills = |other: SourcePage| merge.fills(&own, &other);
+    let complete = || page(RowKey::END, &[], None);
+
+    let usable: Vec<u64> = (0..30).filter(|applied| fills(of(2, *applied, complete()))).collect();
+    assert_eq!(usable, (10..=20).collect::<Vec<_>>());
+    assert!(!fills(of(4, 20, complete())));
+    assert!(!fills(of(2, 20, page(RowKey::START, &[], None))));
+
+    let replaced = Source { generation: Generation(2), ..source(2) };
+    assert!(!fills(SourcePage { source: replaced, ..of(2, 20, complete()) }));
+}
+
+#[test]
+fn unreadable_ranges_are_listed_and_the_next_attempt_tries_the_first_one_only() {
+    let mut merge = Merge::new(task());
+    merge.add(page(key("b"), &[("a", Some("1"))], None), Vec::new());
+    merge.add(page(key("c"), &[], Some(10)), Vec::new());
+    merge.add(page(key("d\0"), &[], Some(10)), Vec::new());
+    assert_eq!(merge.add(page(RowKey::END, &[("e", Some("1"))], None), Vec::new()), []);
+    let Outcome::Unreadable(unreadable) = merge.finish() else { panic!("a range is missing") };
+    assert_eq!(unreadable.len(), 1);
+    assert_eq!(unreadable[0].to_string(), r#"keys from "b" through "d""#);
+
+    let retry = || Merge::new(Task { unreadable: unreadable.clone(), ..task() });
+    let mut failing = retry();
+    assert_eq!(failing.position(), Some(&key("b")));
+    failing.add(page(key("c"), &[], Some(10)), Vec::new());
+    assert_eq!(failing.finish(), Outcome::Unreadable(unreadable.clone()));
+
+    let mut succeeding = retry();
+    assert_eq!(succeeding.add(page(key("c"), &[("b", Some("1"))], None), Vec::new()), []);
+    assert_eq!(succeeding.position(), Some(&RowKey::START));
+}
+
+#[test]
+fn a_discard_keeps_every_row_that_some_replica_knows_and_loses_only_the_listed_ranges() {
+    let listed = vec![RowRange { from: RowKey::START, to: key("m") }];
+    let discard = || Merge::new(Task { unreadable: listed.clone(), is_discarding: true, ..task() });
+
+    let mut merge = discard();
+    let other = of(2, 15, page(key("m"), &[("a", Some("other")), ("b", Some("other"))], Some(12)));
+    let rows = merge.add(page(key("m"), &[("b", Some("own"))], Some(10)), vec![other]);
+    assert_eq!(rows, [(key("a"), Bytes::from("other")), (key("b"), Bytes::from("own"))]);
+    merge.add(page(RowKey::END, &[], None), Vec::new());
+    let Outcome::Rebuilt(rebuilt) = merge.finish() else { panic!("the range was given up") };
+    assert_eq!(rebuilt.discarded, listed);
+    assert!(rebuilt.state.version > PartitionState::default().version);
+
+    let mut wider = discard();
+    wider.add(page(RowKey::END, &[], Some(10)), Vec::new());
+    assert_eq!(wider.finish(), Outcome::Unreadable(vec![RowRange::ALL]));
+}
+
+#[test]
+fn a_discard_that_loses_a_lock_drops_all_rows_of_transactions() {
+    let intent = RowKey::new(true, &[5, 1]);
+    let locks = RowRange { from: RowKey::new(true, &[4]), to: RowKey::new(true, &[5]) };
+    let mut task = Task { unreadable: vec![locks.clone()], is_discarding: true, ..task() };
+    task.basis.state.transactions.intents = 1;
+
+    let mut merge = Merge::new(task);
+    merge.add(page(locks.from, &[], None), Vec::new());
+    merge.add(page(locks.to, &[], Some(10)), Vec::new());
+    let rows = BTreeMap::from([(intent, Some(Bytes::new()))]);
+    assert_eq!(merge.add(Page { to: RowKey::END, rows, unchanged_since: None }, Vec::new()), []);
+
+    let Outcome::Rebuilt(rebuilt) = merge.finish() else { panic!("the range was given up") };
+    assert!(!rebuilt.state.transactions.has_rows());
+}

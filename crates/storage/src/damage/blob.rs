@@ -1,0 +1,68 @@
+//! Finds the generations whose values are in the damaged part of a blob file.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+
+use super::GenerationId;
+use crate::blobs;
+use crate::compaction::inspect::{self, DeletedRanges, KeyVersion};
+use crate::database::Database;
+use crate::internals::{EngineError, LiveFile};
+use crate::keys::{self, KeyRange};
+
+impl Database {
+    /// Returns the generations whose current values a faulty blob file cannot be trusted with.
+    pub(crate) fn blob_dependents(
+        &self,
+        file: &LiveFile,
+    ) -> Result<BTreeSet<GenerationId>, EngineError> {
+        let path = self.path_of(file);
+        let suspect = blobs::unreadable_ranges(&path, file.bytes);
+        let mut dependents = BTreeSet::new();
+        if suspect.is_empty() {
+            // Only the checksum of the whole file is wrong, so any value may be.
+            self.add_references(file, &keys::everything(), None, &mut dependents)?;
+        }
+
+        let readable = blobs::open_framed(&path, file.bytes).ok();
+        for range in suspect {
+            self.add_references(file, &range, readable.as_ref(), &mut dependents)?;
+        }
+        Ok(dependents)
+    }
+
+    /// Adds the generations with a current value in the file, unless it is intact in `readable`.
+    fn add_references(
+        &self,
+        file: &LiveFile,
+        range: &KeyRange,
+        readable: Option<&File>,
+        found: &mut BTreeSet<GenerationId>,
+    ) -> Result<(), EngineError> {
+        let mut previous_key = Vec::new();
+        let mut visit = |version: KeyVersion<'_>| {
+            if version.key >= &range.to[..] {
+                return false;
+            }
+
+            let is_newest = version.key != previous_key;
+            version.key.clone_into(&mut previous_key);
+            if is_newest
+                && let Some((number, offset)) = version.blob_location()
+                && number == file.name.number()
+                && !readable.is_some_and(|file| {
+                    blobs::is_value_intact(file, version.key, offset, version.blob_bytes)
+                })
+                && let Some((partition, generation, _)) = keys::parse_data(version.key)
+            {
+                found.insert((partition, generation.without_system()));
+            }
+            true
+        };
+
+        match inspect::visit_versions(self, &range.from, DeletedRanges::Skip, &mut visit) {
+            true => Ok(()),
+            false => Err(EngineError("a table file is unreadable".to_owned())),
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Unreadable ranges, and the driver that rebuilds a replica page by page.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use kvcore::configuration::Member;
+use kvcore::partition::RecordMap;
+use kvcore::rebuild::{Merge, Outcome, Page, RowKey, RowRange, Source, SourcePage, Task};
+use kvcore::{Event, Generation, GroupId, LogIndex};
+use placement::PartitionId;
+
+use super::disk::Disk;
+use super::world::World;
+
+/// It is small so that a rebuild takes several steps.
+const PAGE_ROWS: usize = 2;
+
+/// An unreadable range of one generation, as a damaged block of a table file causes it.
+#[derive(Clone, Debug)]
+pub struct Hole {
+    pub range: RowRange,
+    /// The applied index when the file was written.
+    pub since: LogIndex,
+    /// The rows that were written later, and so are readable.
+    pub rewritten: BTreeSet<RowKey>,
+}
+
+impl Hole {
+    #[must_use]
+    pub fn hides(&self, row: &RowKey) -> bool {
+        self.range.contains(row) && !self.rewritten.contains(row)
+    }
+}
+
+/// A rebuild in progress, with the rows that it has produced.
+pub struct Rebuild {
+    merge: Merge,
+    rows: RecordMap,
+}
+
+impl Disk {
+    /// Returns a partition's current rows, whether they are readable or not.
+    fn all_rows(&self, partition: PartitionId) -> BTreeMap<RowKey, Bytes> {
+        let RecordMap { records, system } =
+            self.visible().current(partition).map(|(_, rows)| rows).unwrap_or_default();
+        let records = records.into_iter().map(|(key, row)| (RowKey::new(false, &key), row));
+        records.chain(system.into_iter().map(|(key, row)| (RowKey::new(true, &key), row))).collect()
+    }
+
+    fn readable_rows(&self, partition: PartitionId, range: &RowRange) -> Option<SourcePage> {
+        let table = self.visible().replicas.get(&GroupId::of_partition(partition))?;
+        let replica = table.record.replica;
+        let member = Member { replica, node: table.record.configuration.node_of(replica)? };
+        let applied = table.progress.applied.index;
+
+        let all = self.all_rows(partition);
+        let mut later = all.range(range.from.clone()..).map(|(key, _)| key);
+        let mut to = later.nth(PAGE_ROWS).unwrap_or(&range.to).min(&range.to).clone();
+        let mut listed: BTreeSet<&RowKey> = all.keys().collect();
+        let mut unchanged_since = None;
+
+        let hole = self.hole(partition).filter(|hole| hole.range.to > range.from);
+        match &hole {
+            Some(hole) if hole.range.from > range.from => to = to.min(hole.range.from.clone()),
+            Some(hole) => {
+                to = to.min(hole.range.to.clone());
+                listed = hole.rewritten.iter().collect();
+                unchanged_since = Some(hole.since);
+            }
+            None => {}
+        }
+
+        let listed = listed.into_iter().filter(|key| range.from <= **key && **key < to);
+        let rows = listed.map(|key| (key.clone(), all.get(key).cloned())).collect();
+        let source = Source { member, generation: table.record.generation };
+        Some(SourcePage { source, applied, page: Page { to, rows, unchanged_since } })
+    }
+}
+
+impl World {
+    /// Makes a random range of a replica unreadable, provided that another voter keeps a copy of it.
+    pub fn damage_range(&mut self, node: usize, partition: PartitionId) {
+        let group = GroupId::of_partition(partition);
+        let disk = &self.nodes[node].disk;
+        let Some(own) = disk.visible().replicas.get(&group) else { return };
+
+        let rows = disk.all_rows(partition).into_keys();
+        let bounds: Vec<RowKey> = rows.chain([RowKey::END]).collect();
+        let first = self.rng.index(bounds.len());
+        let last = (first + self.rng.index(3)).min(bounds.len() - 1);
+        let from = first.checked_sub(1).map_or(RowKey::START, |before| bounds[before].clone());
+        let range = RowRange { from, to: bounds[last].clone() };
+
+        let others = || self.nodes.iter().enumerate().filter(|(number, _)| *number != node);
+        let is_damaged_elsewhere = others()
+            .any(|(_, it)| it.disk.hole(partition).is_some_and(|hole| hole.range.overlaps(&range)));
+        let has_copy = others().any(|(_, it)| {
+            it.disk.durable().replicas.get(&group).is_some_and(|other| {
+                own.record.configuration.is_voter(other.record.replica)
+                    && other.progress.applied.index >= own.progress.applied.index
+            })
+        });
+
+        if has_copy && !is_damaged_elsewhere && self.nodes[node].disk.damage_range(partition, range)
+        {
+            self.counters.ranges_damaged += 1;
+        }
+    }
+
+    pub(super) fn start_rebuild(&mut self, number: usize, task: Task) {
+        let group = GroupId::of_partition(task.partition);
+        let generation = task.generation;
+        if let Some(process) = &mut self.nodes[number].process {
+            let rebuild = Rebuild { merge: Merge::new(task), rows: RecordMap::default() };
+            process.rebuilds.insert((group, generation), rebuild);
+        }
+        self.next_chunk(number, group, generation);
+    }
+
+    /// Processes the next page of the rebuild into a generation. Returns `false` if there is none.
+    pub(super) fn continue_rebuild(&mut self, number: usize, key: (GroupId, Generation)) -> bool {
+        let process = self.nodes[number].process.as_mut();
+        let Some(mut rebuild) = process.and_then(|it| it.rebuilds.remove(&key)) else {
+            return false;
+        };
+        let (group, generation) = key;
+
+        let outcome = match rebuild.merge.position().cloned() {
+            None => self.finish_rebuild(number, rebuild),
+            Some(from) => match self.add_page(number, &mut rebuild, from) {
+                None => Outcome::Failed,
+                Some(()) => {
+                    let process = self.nodes[number].process.as_mut().expect("it runs the rebuild");
+                    process.rebuilds.insert(key, rebuild);
+                    self.next_chunk(number, group, generation);
+                    return true;
+                }
+            },
+        };
+        self.deliver(number, Event::RebuildEnded { group, generation, outcome });
+        true
+    }
+
+    /// Returns `None` if the page needs a source that is unreachable.
+    fn add_page(&mut self, number: usize, rebuild: &mut Rebuild, from: RowKey) -> Option<()> {
+        let Task { partition, basis, .. } = rebuild.merge.task().clone();
+        let mut range = RowRange { from, to: RowKey::END };
+        let own = match basis.own {
+            Some(_) => self.nodes[number].disk.readable_rows(partition, &range)?.page,
+            None => Page::unknown(basis.index),
+        };
+        range.to = own.to.clone();
+
+        let sources = basis.sources.iter().filter(|_| !own.is_complete());
+        let reachable: Vec<_> = sources.map(|it| self.reachable(number, it.member.node)).collect();
+        let disks = reachable.iter().flatten().map(|source| &self.nodes[*source].disk);
+        let others: Vec<_> =
+            disks.filter_map(|disk| disk.readable_rows(partition, &range)).collect();
+
+        let filler = others.iter().find(|other| rebuild.merge.fills(&own, other));
+        if filler.is_none() && reachable.contains(&None) {
+            return None;
+        }
+        self.counters.pages_from_older_replicas +=
+            u64::from(filler.is_some_and(|it| it.applied < basis.index));
+
+        for (key, row) in rebuild.merge.add(own, others) {
+            let RecordMap { records, system } = &mut rebuild.rows;
+            let rows = if key.is_system() { system } else { records };
+            rows.insert(Bytes::copy_from_slice(key.key()), row);
+        }
+        Some(())
+    }
+
+    fn finish_rebuild(&mut self, number: usize, Rebuild { merge, rows }: Rebuild) -> Outcome {
+        let Task { partition, generation, .. } = *merge.task();
+        let outcome = merge.finish();
+        if let Outcome::Rebuilt(_) = outcome {
+            self.counters.rebuilds += 1;
+            let node = &mut self.nodes[number];
+            node.disk.ingest(partition, generation, &rows);
+            let process = node.process.as_mut().expect("it runs the rebuild");
+            process.rebuilt.insert((GroupId::of_partition(partition), generation));
+        }
+        outcome
+    }
+}

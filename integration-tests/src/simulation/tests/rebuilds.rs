@@ -1,0 +1,167 @@
+//! I25: replicas that are all damaged lose no row of which one of them has a readable copy.
+
+use bytes::Bytes;
+use kvcore::partition::Condition;
+use kvcore::rebuild::{RowKey, RowRange};
+use kvcore::{Event, Level, Reply};
+use migration::Step;
+
+use super::seeds::{run_all, seeds};
+use super::test_cluster::{PARTITION, TestCluster, group, serving_leader};
+use crate::simulation::profile::{FaultWeights, Profile, SECONDS};
+use crate::simulation::{Setup, World, run};
+
+const SEEDS: u64 = 96;
+const KEYS: [&str; 3] = ["a", "b", "c"];
+
+fn setup(seed: u64) -> Setup {
+    let fault_weights = FaultWeights {
+        damage_ranges: 8,
+        kill: 1,
+        power: 2,
+        isolate: 2,
+        pause: 1,
+        transfer_leader: 1,
+        ..FaultWeights::default()
+    };
+    let mut profile = Profile { fault_weights, ..Profile::storm() };
+    // With spares, an operator moves replicas meanwhile.
+    let spares = if seed.is_multiple_of(3) { 2 } else { 0 };
+    if spares == 0 {
+        profile.operator_interval = 0..0;
+    }
+
+    let nodes = Setup { initial_nodes: 3, spares, zones: 3, ..Setup::of_seed(seed) };
+    Setup { profile, level: Level::NEWEST, ..nodes }
+}
+
+#[test]
+fn every_invariant_holds_while_ranges_are_unreadable_on_every_replica() {
+    let (counters, failures) = run_all(seeds(SEEDS), setup, run);
+    println!("{counters}");
+
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    assert!(counters.rebuilds > 0 && counters.pages_from_older_replicas > 0, "{counters}");
+}
+
+fn with_keys(spares: usize) -> TestCluster {
+    let profile = Profile { clients: 0, ..Profile::calm() };
+    let mut cluster = TestCluster::with(Setup { profile, spares, ..Setup::scripted(1) });
+    for key in KEYS {
+        cluster.write(cluster.leader(), key, "old");
+    }
+    cluster.run(SECONDS);
+    cluster
+}
+
+fn range_of(key: &str) -> RowRange {
+    let after = [key.as_bytes(), &[0]].concat();
+    RowRange { from: RowKey::new(false, key.as_bytes()), to: RowKey::new(false, &after) }
+}
+
+fn damage(cluster: &mut TestCluster, node: usize, key: &str) {
+    assert!(cluster.world.nodes[node].disk.damage_range(PARTITION, range_of(key)));
+}
+
+/// Makes a node find its damage, as a client's read would.
+fn notice(cluster: &mut TestCluster, node: usize) {
+    let reason = "checksum mismatch".to_owned();
+    cluster.world.deliver(node, Event::DataUnreadable { group: group(), reason });
+}
+
+fn is_healed(world: &World) -> bool {
+    let mut running = world.nodes.iter().filter(|node| node.is_running());
+    running.all(|node| !node.disk.is_damaged(PARTITION)) && serving_leader(world, group()).is_some()
+}
+
+fn value(cluster: &TestCluster, node: usize, key: &str) -> Option<Bytes> {
+    cluster.stored(node, key).map(|record| record.value)
+}
+
+#[test]
+fn replicas_that_are_stuck_at_different_entries_recover_every_write() {
+    let mut cluster = with_keys(0);
+    let leader = cluster.leader();
+    for (node, key) in KEYS.into_iter().enumerate() {
+        damage(&mut cluster, node, key);
+    }
+    // Each write is an entry of its own, and reads its key.
+    for key in KEYS {
+        cluster.write_if(leader, key, "new", Condition::Present);
+        cluster.run(100_000);
+    }
+
+    cluster.wait_within(20 * SECONDS, "the rebuild", |world| world.counters.rebuilds > 0);
+    cluster.wait_within(20 * SECONDS, "healthy replicas", is_healed);
+    cluster.run(SECONDS);
+    for (node, key) in (0..3).flat_map(|node| KEYS.map(|key| (node, key))) {
+        assert_eq!(value(&cluster, node, key), Some(Bytes::from("new")), "{key} on n{node}");
+    }
+    cluster.heal_and_check();
+}
+
+#[test]
+fn a_replica_that_needs_a_snapshot_supplies_the_rows_that_have_not_changed() {
+    let mut cluster = with_keys(0);
+    let leader = cluster.leader();
+    let [lagging, down] = cluster.followers()[..] else { panic!("two followers") };
+    let hole = RowRange { to: range_of("b").to, ..range_of("a") };
+    assert!(cluster.world.nodes[leader].disk.damage_range(PARTITION, hole));
+
+    cluster.world.kill(lagging, 600 * SECONDS);
+    let last = cluster.world.summary(leader, group()).expect("it leads").last;
+    while cluster.world.summary(leader, group()).is_some_and(|it| it.first <= last.next()) {
+        cluster.write(leader, "b", "new");
+    }
+    cluster.world.kill(down, 600 * SECONDS);
+    cluster.world.nodes[lagging].down_until = 0;
+    cluster.start(lagging);
+
+    cluster.wait_within(30 * SECONDS, "the rebuild", |world| world.counters.rebuilds > 0);
+    cluster.wait_within(30 * SECONDS, "healthy replicas", is_healed);
+    cluster.write(cluster.leader(), "c", "new");
+    assert_eq!(value(&cluster, lagging, "a"), Some(Bytes::from("old")));
+    assert_eq!(value(&cluster, lagging, "b"), Some(Bytes::from("new")));
+    cluster.heal_and_check();
+}
+
+#[test]
+fn an_old_owner_in_its_grace_period_supplies_a_row_that_no_voter_can_read() {
+    for is_written in [false, true] {
+        let mut cluster = with_keys(1);
+        let old_owner = cluster.followers()[0];
+        let plan = cluster.plan(&[cluster.replace(old_owner, 3)]);
+        cluster.await_step(Step::Serving);
+        cluster.run(3 * SECONDS);
+
+        let voters: Vec<usize> = (0..4).filter(|node| *node != old_owner).collect();
+        voters.iter().for_each(|voter| damage(&mut cluster, *voter, "b"));
+        if is_written {
+            // Only the old owner can apply this.
+            cluster.write_if(cluster.leader(), "b", "new", Condition::Present);
+        } else {
+            voters.iter().for_each(|voter| notice(&mut cluster, *voter));
+        }
+
+        cluster.wait_within(30 * SECONDS, "healthy replicas", is_healed);
+        let expected = Bytes::from(if is_written { "new" } else { "old" });
+        assert_eq!(value(&cluster, voters[0], "b"), Some(expected));
+        cluster.end_grace(plan);
+        cluster.heal_and_check();
+    }
+}
+
+#[test]
+fn a_row_that_is_unreadable_everywhere_is_named_and_never_taken_for_absent() {
+    let mut cluster = with_keys(0);
+    (0..3).for_each(|node| damage(&mut cluster, node, "b"));
+    let create = cluster.write_if(cluster.leader(), "b", "new", Condition::Absent);
+    cluster.run(60 * SECONDS);
+
+    assert!(!matches!(cluster.response(create), Some(Reply::Written(_))));
+    assert_eq!(cluster.world.counters.rebuilds, 0);
+    for node in 0..3 {
+        let summary = cluster.world.summary(node, group()).expect("it has a replica");
+        assert_eq!(summary.unreadable, [range_of("b")], "n{node}");
+    }
+}

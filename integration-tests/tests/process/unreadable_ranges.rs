@@ -1,0 +1,117 @@
+//! Damaged table files on every replica of a partition.
+
+use anyhow::ensure;
+use integration_tests::caller::Caller;
+use integration_tests::cluster::Cluster;
+use integration_tests::ledger::Ledger;
+use integration_tests::plans::{PLAN_DEADLINE, wait_check};
+
+use crate::damaged_disks::{fill, flip, start, stop, table_of, wait_logged};
+use crate::mistakes::operator::{eventually, expect, run_on};
+
+/// Returns a cluster whose one partition is in a table file of many blocks on each node.
+async fn filled(arguments: &[&str]) -> anyhow::Result<(Cluster, Ledger)> {
+    let cluster = start(arguments, 1).await?;
+    let ledger = Ledger::default();
+    for prefix in ["a", "b", "c", "d"] {
+        fill(&cluster, &ledger, prefix).await?;
+    }
+    expect(&cluster, "compact", 0, "").await?;
+    Ok((cluster, ledger))
+}
+
+/// Stops all nodes, flips a bit at a percentage of each one's table file, and starts them.
+async fn damage(cluster: &Cluster, percents: [usize; 3]) -> anyhow::Result<()> {
+    for node in 0..3 {
+        stop(cluster, node).await?;
+    }
+    for (node, percent) in percents.into_iter().enumerate() {
+        flip(&table_of(cluster, node, "data")?, percent)?;
+        cluster.node(node).start()?;
+    }
+    cluster.wait_ready().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bad_block_at_different_keys_on_each_replica_loses_nothing() -> anyhow::Result<()> {
+    let (cluster, ledger) = filled(&[]).await?;
+    damage(&cluster, [15, 45, 75]).await?;
+
+    eventually(&cluster, "scrub", 0, "identical").await?;
+    let logs: String = cluster.nodes().iter().map(|node| node.log()).collect();
+    ensure!(logs.contains("rebuilt a damaged replica"), "no replica was rebuilt");
+    wait_check(&cluster, PLAN_DEADLINE).await?;
+    ledger.check_everywhere(&cluster).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_needs_a_snapshot_supplies_a_block_while_the_third_is_down()
+-> anyhow::Result<()> {
+    let retention = ["--log-retain-bytes-max", "1MiB"];
+    let (cluster, ledger) = filled(&retention).await?;
+    let mut caller = Caller::new(&cluster.addresses()[..1]);
+    // The nodes record the ages of their files in the background.
+    eventually(&cluster, "scrub", 0, "identical").await?;
+
+    stop(&cluster, 1).await?;
+    for _ in 0..12 {
+        cluster.client().put(b"large", vec![7; 512 << 10].into(), &Default::default()).await?;
+    }
+    fill(&cluster, &ledger, "later").await?;
+    let table = table_of(&cluster, 0, "data")?;
+    stop(&cluster, 2).await?;
+    stop(&cluster, 0).await?;
+
+    flip(&table, 45)?;
+    cluster.node(0).start()?;
+    cluster.node(1).start()?;
+    wait_logged(&cluster, 0, "rebuilt a damaged replica").await?;
+    caller.put_with_retries(b"after", 1).await?;
+    ledger.check_through(&cluster.addresses(), 1).await?;
+
+    cluster.node(2).start()?;
+    wait_check(&cluster, PLAN_DEADLINE).await?;
+    ledger.check_everywhere(&cluster).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_that_are_unreadable_everywhere_wait_for_an_operator_and_return_from_a_backup()
+-> anyhow::Result<()> {
+    let (cluster, _) = filled(&[]).await?;
+    let backups = cluster.directory().join("backups").display().to_string();
+    expect(&cluster, &format!("backup create {backups}"), 0, "").await?;
+    let keys = expect(&cluster, "scan", 0, "").await?;
+    expect(&cluster, "scrub --discard-unreadable 0 --yes", 2, "no keys that are known").await?;
+    damage(&cluster, [45; 3]).await?;
+
+    expect(&cluster, "scrub", 1, "").await?;
+    let status = eventually(&cluster, "status", 0, "kvctl scrub --discard-unreadable 0").await?;
+    ensure!(
+        status.contains("UNAVAILABLE") && status.contains("partition 0: keys after"),
+        "{status}"
+    );
+
+    for command in ["scan".to_owned(), format!("backup create {backups} --full")] {
+        let (code, text) = run_on(&[cluster.node(0)], &format!("--timeout 1s {command}")).await?;
+        ensure!(code != 0, "`{command}` has left the keys out: {text}");
+    }
+
+    stop(&cluster, 2).await?;
+    eventually(&cluster, "status", 0, "restart n3").await?;
+    expect(&cluster, "scrub --discard-unreadable 0 --yes", 2, "n3 may still have").await?;
+    cluster.node(2).start()?;
+    eventually(&cluster, "status", 0, "kvctl scrub --discard-unreadable 0").await?;
+
+    expect(&cluster, "scrub --discard-unreadable 0 --yes", 0, "1 partition rebuilt").await?;
+    eventually(&cluster, "scrub", 0, "identical").await?;
+    let left = expect(&cluster, "scan", 0, "").await?.split(' ').count();
+    ensure!((300..400).contains(&left), "{left} of 400 keys are left");
+
+    let plan = cluster.directory().join("plan.jsonl").display().to_string();
+    expect(&cluster, &format!("undo {backups} --prefix= --plan {plan} --yes"), 0, "").await?;
+    ensure!(expect(&cluster, "scan", 0, "").await? == keys, "keys are still missing");
+    wait_check(&cluster, PLAN_DEADLINE).await?;
+    cluster.finish()
+}

@@ -1,0 +1,96 @@
+//! Deletes the files of a corrupt store once this node has replaced it (I9).
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use kvapi::alarms::AlarmKind;
+use kvcore::decisions::rejoin::{self, DiscardObstacle};
+use migration::readable_bytes;
+use retry::Backoff;
+use storage::SetAsideStore;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::observability::alarms::Alarms;
+use crate::status::node_report::Reporter;
+use crate::view::ViewHandle;
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pauses between attempts, each of which surveys the whole cluster.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
+
+/// Keeps the stores that were set aside for as long as the cluster may need them.
+pub(crate) struct SetAsideKeeper {
+    pub data_dir: PathBuf,
+    pub view: ViewHandle,
+    pub reporter: Reporter,
+    pub alarms: Alarms,
+}
+
+impl SetAsideKeeper {
+    /// Runs until no such store is left.
+    pub async fn run(self) {
+        let mut backoff = BACKOFF;
+        loop {
+            let data_dir = self.data_dir.clone();
+            let list = move || {
+                let stores = SetAsideStore::list(&data_dir).into_iter();
+                stores.map(|store| (store.bytes(), store)).collect::<Vec<_>>()
+            };
+            let Ok(stores) = spawn_blocking(list).await else { return };
+
+            let mut problem = None;
+            for (bytes, store) in &stores {
+                problem = problem.or(self.try_delete(store, *bytes).await);
+            }
+            self.alarms.set_and_log(AlarmKind::DamagedStoreKept, problem);
+            if stores.is_empty() {
+                return;
+            }
+            sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Deletes a store if that is safe. Returns a problem that needs an operator.
+    async fn try_delete(&self, store: &SetAsideStore, bytes: u64) -> Option<String> {
+        let path = store.path.display();
+        let detail =
+            format!("a corrupt store was set aside, and this node has replaced it ({path})");
+        self.alarms.notice(AlarmKind::DiskDamage, detail);
+
+        match self.check_deletion(store).await {
+            Ok(()) => {
+                let store = store.clone();
+                let error = spawn_blocking(move || store.delete()).await.ok()?.err()?;
+                Some(format!("cannot delete {path}: {error}"))
+            }
+            Err(obstacle) if obstacle.is_permanent() => Some(format!(
+                "{path} is kept, because {obstacle}: run `kvnode backup --partial` on it, or delete it"
+            )),
+            Err(_) => {
+                let own = self.reporter.own().await;
+                let missing = bytes.saturating_sub(own.data_bytes);
+                own.free_bytes().filter(|free| *free < missing).map(|free| {
+                    let missing = readable_bytes(missing);
+                    let free = readable_bytes(free);
+                    format!(
+                        "the new replicas need about {missing}, and {free} are free: enlarge the \
+                         disk, or move {path} to another one"
+                    )
+                })
+            }
+        }
+    }
+
+    async fn check_deletion(&self, store: &SetAsideStore) -> Result<(), DiscardObstacle> {
+        let view = self.view.load().ok_or(DiscardObstacle::StillMember)?;
+        let reports = self.reporter.all(&view, Instant::now() + RESPONSE_TIMEOUT).await;
+
+        // An older view could lack a recovery that the reports reflect.
+        let view = self.view.load().ok_or(DiscardObstacle::StillMember)?;
+        if reports.values().any(|report| report.revision > view.state.revision.get()) {
+            return Err(DiscardObstacle::StillMember);
+        }
+        rejoin::check_deletion(&view.state, store.node, &reports)
+    }
+}

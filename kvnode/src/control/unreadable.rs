@@ -1,0 +1,67 @@
+//! Lists the keys that no running replica can read, and gives them up at an operator's command.
+
+use std::time::Instant;
+
+use kvapi::scrub::{UnreadableData, UnreadablePartition};
+use kvcore::GroupId;
+use kvcore::decisions::unreadable::stuck_partitions;
+use kvcore::report::RaftReport;
+use placement::{NodeId, PartitionId};
+
+use super::commands::{CommandError, newest_view};
+use super::survey;
+use crate::service::AdminService;
+use crate::status::plans::name_of;
+use crate::status::words::all_of;
+
+/// Returns the unreadable ranges of all partitions.
+///
+/// # Errors
+/// Fails before the bootstrap.
+pub async fn list(
+    service: &dyn AdminService,
+    deadline: Instant,
+) -> Result<UnreadableData, CommandError> {
+    newest_view(service).await?;
+    let reports = survey::reports(service, deadline).await;
+    let stuck = stuck_partitions(&reports).into_iter();
+    let describe = |(partition, (_, raft)): (_, (_, &RaftReport))| {
+        UnreadablePartition::new(partition, raft.unreadable.clone())
+    };
+    Ok(UnreadableData::new(stuck.map(describe).collect()))
+}
+
+/// Makes a partition's most advanced replica give up its unreadable ranges, and returns them. That
+/// replica checks again that no other replica could still supply them.
+///
+/// # Errors
+/// [`CommandError::Malformed`] if the partition has no such range, or a node with a replica is down.
+pub async fn discard(
+    service: &dyn AdminService,
+    partition: PartitionId,
+    deadline: Instant,
+) -> Result<UnreadableData, CommandError> {
+    let view = newest_view(service).await?;
+    let reports = survey::reports(service, deadline).await;
+    let Some((node, raft)) = stuck_partitions(&reports).remove(&partition) else {
+        let reason = format!("partition {partition} has no keys that are known to be unreadable");
+        return Err(CommandError::Malformed { reason });
+    };
+
+    let members = view.state.desired(GroupId::of_partition(partition));
+    let learners = members.learners.iter().map(|member| member.node);
+    let nodes = raft.voters.iter().chain(&raft.voters_outgoing).copied().chain(learners);
+    let is_down = |node: &NodeId| !reports.contains_key(node) && !view.state.is_evicted(*node);
+    let down: Vec<String> = nodes.filter(is_down).map(|node| name_of(&view, node)).collect();
+    if !down.is_empty() {
+        let names = all_of(down);
+        let reason = format!(
+            "{names} may still have the unreadable keys of partition {partition}: restart or replace \
+             {names} first"
+        );
+        return Err(CommandError::Malformed { reason });
+    }
+
+    service.discard_unreadable(node, partition, deadline).await?;
+    Ok(UnreadableData::new(vec![UnreadablePartition::new(partition, raft.unreadable.clone())]))
+}
