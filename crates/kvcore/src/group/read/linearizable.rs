@@ -28,6 +28,7 @@ pub(crate) struct Reads<R> {
     /// Confirmed reads, with the index that must be applied before they are served.
     confirmed: Vec<(LogIndex, Vec<R>)>,
     rounds: u64,
+    awaits_time: bool,
 }
 
 #[derive(Debug)]
@@ -50,6 +51,7 @@ impl<R> Default for Reads<R> {
             round: None,
             confirmed: Vec::new(),
             rounds: 0,
+            awaits_time: false,
         }
     }
 }
@@ -65,6 +67,11 @@ impl<R> Reads<R> {
         } else {
             self.waiting.push(reply);
         }
+    }
+
+    /// Returns whether reads wait for this node to learn the cluster's time.
+    pub fn awaits_time(&self) -> bool {
+        self.awaits_time && !self.waiting.is_empty()
     }
 
     /// Requests a round that renews the lease.
@@ -91,6 +98,10 @@ impl<R> Reads<R> {
             self.waiting.splice(0..0, lost.reads);
         }
         if !wanted || !raft.is_leader() || !raft.raw.raft.commit_to_current_term() {
+            return;
+        }
+        self.awaits_time = raft.cannot_judge_expiry(turn);
+        if self.awaits_time {
             return;
         }
         self.rounds += 1;

@@ -191,7 +191,7 @@ impl<R> Replica<R> {
 
     /// Returns whether the group needs to be driven.
     pub fn wants_turn(&self) -> bool {
-        self.proposer.has_waiting() || self.raft.raw.has_ready()
+        self.proposer.has_waiting() || self.reads.awaits_time() || self.raft.raw.has_ready()
     }
 
     /// Returns whether the replica has applied its own removal.

@@ -23,6 +23,14 @@ impl RaftGroup {
         self.current_time(turn).filter(|time| time.base.is_none() || has_latest_base)
     }
 
+    /// Returns whether records can expire, but this node has only its wall clock to go by. A clock that
+    /// is behind would make it serve expired values.
+    pub fn cannot_judge_expiry<R>(&self, turn: &Turn<'_, R>) -> bool {
+        self.log().progress.state.expiring > 0
+            && turn.level >= Level::CLUSTER_CLOCK
+            && self.current_time(turn).is_none()
+    }
+
     fn current_time<R>(&self, turn: &Turn<'_, R>) -> Option<EntryTime> {
         if turn.level < Level::CLUSTER_CLOCK {
             return None;
