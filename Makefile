@@ -28,7 +28,7 @@ IN_SNAPSHOT += simulate fuzz http-programs quick-http-programs optimized-http-pr
 
 .PHONY: all help run setup packages programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
 .PHONY: generated-clients kubernetes schemathesis docs dist image notices dist-programs audit
-.PHONY: long-runs cuts soak model mutants sanitizers chaos nightly bench capacity fleet clean
+.PHONY: long-runs cuts soak damage model mutants sanitizers chaos nightly bench capacity fleet clean
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
 
@@ -221,6 +221,10 @@ cuts: long-runs
 ## make soak: run for six hours under mixed faults, reporting about every five minutes; SOAK=--help lists the options.
 soak: long-runs
 	scripts/own-network "$(CARGO_TARGET_DIR)/release/soak" --seed "$${RINGKV_SEED:-$$RANDOM}" $(SOAK)
+
+## make damage: damage the files of stopped nodes in 100 trials, and check that they heal; DAMAGE=--help lists the options.
+damage: long-runs
+	RINGKV_SEED="$${RINGKV_SEED:-$$RANDOM}" "$(CARGO_TARGET_DIR)/release/damage" $(DAMAGE)
 
 ## make model: model-check every state of a small cluster with two plans and two crashes.
 model: setup

@@ -428,6 +428,18 @@ impl Cluster {
         Ok(())
     }
 
+    /// Kills the nodes and removes the cluster's directory, whatever state the nodes are in.
+    pub fn discard(mut self) {
+        Node::kill_all(self.nodes.iter());
+        self.directory = None;
+    }
+
+    /// Kills the nodes, and returns the directory in which their data and logs remain.
+    pub fn keep(mut self) -> PathBuf {
+        Node::kill_all(self.nodes.iter());
+        self.directory.take().map(TempDir::keep).unwrap_or_default()
+    }
+
     /// Returns the parent of the nodes' directories.
     pub fn directory(&self) -> &Path {
         self.directory.as_ref().map_or(Path::new(""), TempDir::path)

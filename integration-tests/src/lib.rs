@@ -19,6 +19,7 @@ pub mod checker;
 pub mod churn;
 pub mod cluster;
 pub mod counter;
+pub mod damage;
 pub mod fleet;
 pub mod history;
 pub mod hot_keys;

@@ -24,17 +24,21 @@ pub async fn kvctl(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Outp
 
 /// Runs kvctl with only `nodes` as its endpoints.
 pub async fn kvctl_through(nodes: &[&Node], arguments: &[&str]) -> anyhow::Result<Output> {
+    kvctl_command(nodes, arguments)?.output().await.context("cannot start kvctl")
+}
+
+/// Builds the command line of kvctl, with only `nodes` as its endpoints.
+pub fn kvctl_command(nodes: &[&Node], arguments: &[&str]) -> anyhow::Result<Command> {
     let binary = find_binary("kvctl", "KVCTL")?;
     let endpoints: Vec<String> = nodes.iter().map(|node| node.client_address()).collect();
     let credentials = nodes.iter().find_map(|node| node.credentials());
-    let output = Command::new(binary)
+
+    let mut command = Command::new(binary);
+    command
         .args(["--endpoints", &endpoints.join(",")])
         .envs(credentials.map(|directory| ("KVCTL_CREDENTIALS", directory)))
-        .args(arguments)
-        .output()
-        .await
-        .context("cannot start kvctl")?;
-    Ok(output)
+        .args(arguments);
+    Ok(command)
 }
 
 /// Runs kvctl and expects success.

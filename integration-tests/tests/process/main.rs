@@ -30,6 +30,7 @@ mod clock;
 mod compaction;
 mod corrupt_replicas;
 mod costs;
+mod damage_campaign;
 mod damaged_disks;
 mod deletions;
 mod diagnostics;
