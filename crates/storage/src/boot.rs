@@ -275,7 +275,7 @@ pub(super) fn parse_index(key: &[u8]) -> Result<LogIndex, StorageError> {
 pub(super) struct Generations {
     /// In ascending order.
     pub found: BTreeMap<PartitionId, Vec<Generation>>,
-    /// Ranges between two current generations that contain a corrupt block.
+    /// Ranges between the current generations' records and system rows that contain a corrupt block.
     unreadable: Vec<KeyRange>,
 }
 
@@ -305,18 +305,19 @@ pub(super) fn generations(
             (None, Ok(())) => return Ok(generations),
             (None, Err(error)) if is_damage(error.as_ref()) => {
                 database.record_damage(error.as_ref());
-                let is_next = |(partition, generation): &(&PartitionId, &Generation)| {
-                    keys::data_prefix(**partition, **generation) >= from
-                };
-                let next = current.iter().find(is_next);
-                let to = next.map_or(keys::DATA_END, |(&partition, &generation)| {
+                let mut in_use = current.iter().flat_map(|(&partition, &generation)| {
+                    [(partition, generation), (partition, generation.system())]
+                });
+                let next =
+                    in_use.find(|&(of, generation)| keys::data_prefix(of, generation) >= from);
+                let to = next.map_or(keys::DATA_END, |(partition, generation)| {
                     keys::data_prefix(partition, generation)
                 });
                 if to > from {
                     generations.unreadable.push(KeyRange { from: from.to_vec(), to: to.to_vec() });
                 }
-                let Some((&partition, &generation)) = next else { return Ok(generations) };
-                (partition, generation)
+                let Some(next) = next else { return Ok(generations) };
+                next
             }
             (None, Err(source)) => return Err(StorageError::engine("listing the data")(source)),
         };

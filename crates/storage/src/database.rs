@@ -12,10 +12,10 @@ use super::blobs::Blobs;
 use super::boot;
 use super::census::Census;
 use super::compaction::{self, WriteRate};
-use super::damage::DamageState;
+use super::damage::{DamageState, persist_for_next_start};
 use super::disk_full;
 use super::engine::{self, Opener};
-use super::error::{OpenError, StorageError};
+use super::error::{OpenError, StorageError, chain};
 use super::fatal::store_failed;
 use super::identity::{self, Directory, Identity};
 use super::keys::Family;
@@ -83,10 +83,18 @@ impl Database {
         path: &Path,
         settings: StorageSettings,
     ) -> Result<(Self, Boot, Identity), OpenError> {
-        if Directory::holds_store(path) {
-            disk_full::open(path, || Self::open_now(path, settings.clone()))
-        } else {
-            Self::open_now(path, settings)
+        if !Directory::holds_store(path) {
+            return Self::open_now(path, settings);
+        }
+
+        // A compaction can meet a damaged file as soon as the store is open, and then fails the writes
+        // of the startup. With that file recorded, compactions are paused from the start.
+        loop {
+            let known = DamageState::load(path).tables();
+            let opened = disk_full::open(path, || Self::open_now(path, settings.clone()));
+            if opened.is_ok() || DamageState::load(path).tables() == known {
+                return opened;
+            }
         }
     }
 
@@ -95,7 +103,10 @@ impl Database {
         settings: StorageSettings,
     ) -> Result<(Self, Boot, Identity), OpenError> {
         let directory = Directory::claim(path)?;
-        let bad_value = |error| OpenError::from_storage_error(path, error);
+        let bad_value = |error| {
+            persist_for_next_start(&chain(&error));
+            OpenError::from_storage_error(path, error)
+        };
 
         let logs = engine::prepare_logs(&directory)?;
         let damage = DamageState::load(path);

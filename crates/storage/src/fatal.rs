@@ -69,8 +69,8 @@ pub fn store_failed(error: &dyn Error) -> ! {
     persist_for_next_start(&message);
     let advice = match message.contains("Corruption") {
         true => {
-            ". If this happens again, start the node with a new, empty data directory and \
-             replace the old node with `kvctl replace`"
+            ". Start the node again. If it keeps failing, and all partitions are available without it, \
+             start it with a new, empty data directory and replace the old node with `kvctl replace`"
         }
         false if message.contains("Input/output error") => {
             ". Start the node again once the disk works, or replace it with `kvctl replace`"

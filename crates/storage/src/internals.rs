@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use librocksdb_sys as ffi;
-use rocksdb::{AsColumnFamilyRef, AsRawPtr, Options};
+use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, DB, Options};
 use thiserror::Error;
 
 use super::database::Database;
@@ -198,9 +198,13 @@ pub(crate) fn first_key(table: &Path) -> Result<Option<Vec<u8>>, EngineError> {
     Ok(first)
 }
 
-impl Database {
+/// The files and memtables of a running or a stopped store.
+#[derive(Clone, Copy)]
+pub(crate) struct Files<'a>(pub &'a DB);
+
+impl Files<'_> {
     /// Lists the table and blob files in use. RocksDB does that under its mutex.
-    pub(crate) fn live_files(&self) -> Vec<LiveFile> {
+    pub fn live(&self) -> Vec<LiveFile> {
         unsafe extern "C" fn add(state: *mut c_void, raw: *const RawFile) {
             // SAFETY: `state` is the pair that is passed below, and the file's bytes are valid
             // during this call.
@@ -229,16 +233,9 @@ impl Database {
         files
     }
 
-    /// Checks a table file's identity and the checksums of its blocks, without the block cache.
-    pub(crate) fn verify_blocks(&self, table: &LiveFile) -> Result<(), EngineError> {
-        let family = self.family(table.family).inner();
-        // SAFETY: the store and its column family are open.
-        unsafe { result(ringkv_verify_table(self.raw(), family, table.name.number())) }
-    }
-
     /// Visits all deleted ranges of a table file, and then its keys and unreadable blocks starting at
     /// `from`, without the block cache. Fails if the file's index is unreadable.
-    pub(crate) fn visit_table(
+    pub fn visit_table(
         &self,
         table: &LiveFile,
         from: &[u8],
@@ -253,7 +250,7 @@ impl Database {
     }
 
     /// Visits the keys in the memtables of `data`, starting at `from`.
-    pub(crate) fn visit_memtables(
+    pub fn visit_memtables(
         &self,
         from: &[u8],
         mut visitor: Visitor<'_>,
@@ -263,6 +260,32 @@ impl Database {
         let state = (&raw mut visitor).cast();
         // SAFETY: the store and its column family are open. The key and the visitor outlive the call.
         unsafe { result(ringkv_visit_memtables(self.raw(), family, from, state, visit_item)) }
+    }
+
+    fn family(&self, family: Family) -> &ColumnFamily {
+        self.0.cf_handle(family.name()).expect("opened with every column family")
+    }
+
+    fn raw(&self) -> Store {
+        // SAFETY: the callers use the pointer only while the store is borrowed.
+        unsafe { self.0.as_raw_ptr() }
+    }
+}
+
+impl Database {
+    pub(crate) fn files(&self) -> Files<'_> {
+        Files(&self.inner.db)
+    }
+
+    pub(crate) fn live_files(&self) -> Vec<LiveFile> {
+        self.files().live()
+    }
+
+    /// Checks a table file's identity and the checksums of its blocks, without the block cache.
+    pub(crate) fn verify_blocks(&self, table: &LiveFile) -> Result<(), EngineError> {
+        let family = self.family(table.family).inner();
+        // SAFETY: the store and its column family are open.
+        unsafe { result(ringkv_verify_table(self.raw(), family, table.name.number())) }
     }
 
     /// Returns the highest number of a table or blob file of `data`, or 0 if there is none.
@@ -291,8 +314,7 @@ impl Database {
     }
 
     fn raw(&self) -> Store {
-        // SAFETY: the callers use the pointer only while `self` lives.
-        unsafe { self.inner.db.as_raw_ptr() }
+        self.files().raw()
     }
 }
 

@@ -111,8 +111,10 @@ enum Reader {
 /// error, the victim exits instead and is restarted.
 async fn wait_recovered(cluster: &Cluster) -> anyhow::Result<()> {
     let node = cluster.node(VICTIM);
+    // That warning stays for an hour.
+    let is_notice = |alarm: &kvapi::Alarm| alarm.code == "disk-damage";
     wait_for("the end of the alarms", PLAN_DEADLINE, async || match cluster.info(VICTIM).await {
-        Ok(info) if info.alarms.is_empty() => Ok(()),
+        Ok(info) if info.alarms.iter().all(is_notice) => Ok(()),
         Err(_) if node.check_running().is_err() => Ok(()),
         other => Err(format!("{other:?}")),
     })

@@ -226,7 +226,7 @@ async fn a_damaged_blob_is_found_and_repaired_from_another_node() -> anyhow::Res
     })
     .await?;
     ensure!(!damaged.exists(), "the damaged file is still in use");
-    ensure!(cluster.node(1).log().contains("Blob CRC mismatch"), "the damage was not reported");
+    ensure!(cluster.node(1).log().contains(".blob is damaged"), "the damage was not reported");
     wait_check(&cluster, DEADLINE).await?;
     let compared = kvctl_ok(&cluster, &["scrub"]).await?;
     ensure!(compared.contains("identical"), "{compared}");

@@ -25,6 +25,18 @@ const LIST: &str = "DAMAGED";
 const DAMAGE_TEXTS: [&str; 5] =
     ["Corruption", "Input/output error", "No such file", "Bad message", "needs cleaning"];
 
+/// The texts of failed writes. Their files are new, and never come into use.
+const WRITE_TEXTS: [&str; 8] = [
+    "While open a file for appending",
+    "While appending to file",
+    "While fallocate",
+    "While ftruncate",
+    "While sync_file_range",
+    "While fdatasync",
+    "While fsync",
+    "While closing file after writing",
+];
+
 /// The damaged files, each with the generations that need it if those are known.
 pub(super) type List = BTreeMap<FileName, Option<BTreeSet<GenerationId>>>;
 
@@ -96,7 +108,7 @@ pub(crate) fn is_damage(message: &str) -> bool {
 
 /// Returns the file that an error reports as damaged, and the file's directory.
 pub(crate) fn damaged_file_in(message: &str) -> Option<(FileName, &str)> {
-    if !is_damage(message) {
+    if !is_damage(message) || WRITE_TEXTS.iter().any(|text| message.contains(text)) {
         return None;
     }
 
@@ -140,6 +152,7 @@ mod tests {
                 "IO error: While open a file for random read: /db/000015.sst: Too many open files",
                 None,
             ),
+            ("IO error: While appending to file: /db/000016.sst: Input/output error", None),
             ("IO error: Input/output error", None),
         ] {
             assert_eq!(damaged_file_in(message), expected, "{message}");

@@ -15,6 +15,7 @@ mod verify;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
+use std::time::Instant;
 
 use kvcore::Generation;
 use parking_lot::Mutex;
@@ -66,8 +67,9 @@ enum Stage {
     Needed { reported: BTreeSet<GenerationId> },
     /// Only read points from before this mark still need the file.
     Unused(Mark),
-    /// The file has Raft logs or votes, which no other node can supply.
-    Irreplaceable,
+    /// The file has Raft logs or votes, which no other node can supply. It is read again and again,
+    /// because a read error can pass. Only the second such error confirms the damage.
+    Irreplaceable { is_confirmed: bool, read_at: Instant },
 }
 
 impl DamageState {
@@ -123,7 +125,9 @@ impl Database {
     #[must_use]
     pub fn irreplaceable_file(&self) -> Option<String> {
         let files = self.inner.damage.files.lock();
-        let (name, _) = files.iter().find(|(_, file)| file.stage == Stage::Irreplaceable)?;
+        let is_lost =
+            |stage: &Stage| matches!(stage, Stage::Irreplaceable { is_confirmed: true, .. });
+        let (name, _) = files.iter().find(|(_, file)| is_lost(&file.stage))?;
         Some(name.to_string())
     }
 

@@ -165,7 +165,7 @@ impl Database {
         let from = range.from.clone();
         let mut listing = Listing { range, keys: BTreeMap::new(), unreadable_file: None };
         // The memtables come first, because a flush moves their keys to a new file.
-        self.visit_memtables(&from, &mut |item| listing.add(item, MEMTABLES))?;
+        self.files().visit_memtables(&from, &mut |item| listing.add(item, MEMTABLES))?;
 
         let mut tables = self.live_files();
         tables.retain(|it| matches!(it.name, FileName::Table(_)) && self.may_need(generation, it));
@@ -187,7 +187,7 @@ impl Database {
 
         let mut listed_to = start.clone();
         let mut unreadable = None;
-        let visited = self.visit_table(table, &start, &mut |item| {
+        let visited = self.files().visit_table(table, &start, &mut |item| {
             if let TableItem::Unreadable { from, to } = item {
                 unreadable = Some((from.max(&start).to_vec(), to.min(&end).to_vec()));
             } else if let TableItem::Key(key) = item {

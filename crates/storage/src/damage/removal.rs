@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
 
 use placement::PartitionId;
 
@@ -16,6 +17,8 @@ use crate::database::Database;
 use crate::error::{StorageError, chain};
 use crate::internals::{EngineError, FileName, LiveFile, TableItem};
 use crate::keys::{self, Family, KeyRange};
+
+const REREAD_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Database {
     /// Advances the removal of each damaged file, which may take long. Returns the partitions that
@@ -88,7 +91,12 @@ impl Database {
                 self.remove(file)?;
                 Ok(None)
             }
-            Stage::Unused(_) | Stage::Irreplaceable => Ok(Some(DamagedFile { dependents, stage })),
+            Stage::Irreplaceable { read_at, .. } if read_at.elapsed() >= REREAD_INTERVAL => {
+                Ok(self.find_fault(file)?.map(|_| irreplaceable(true)))
+            }
+            Stage::Unused(_) | Stage::Irreplaceable { .. } => {
+                Ok(Some(DamagedFile { dependents, stage }))
+            }
         }
     }
 
@@ -103,7 +111,7 @@ impl Database {
         let cause = fault.as_ref().map_or("a read has failed".to_owned(), ToString::to_string);
         self.report_finding(format!("the file {} is damaged: {cause}", file.name));
         if file.family != Family::Data {
-            return Ok(fault.map(|_| DamagedFile { dependents: None, stage: Stage::Irreplaceable }));
+            return Ok(fault.map(|_| irreplaceable(!cause.contains("Input/output error"))));
         }
 
         let is_suspect = |it: &GenerationId| earlier.as_ref().is_none_or(|list| list.contains(it));
@@ -163,7 +171,7 @@ impl Database {
     ) -> Result<Option<Vec<Vec<u8>>>, EngineError> {
         let mut found: Vec<Vec<u8>> = Vec::new();
         let mut is_needed = false;
-        let visited = self.visit_table(table, &range.from, &mut |item| {
+        let visited = self.files().visit_table(table, &range.from, &mut |item| {
             match item {
                 TableItem::DeletedRange { from, to } => {
                     is_needed |= from < &range.to[..] && to > &range.from[..];
@@ -208,6 +216,11 @@ impl Database {
         tracing::info!("removed the damaged file {}", file.name);
         Ok(())
     }
+}
+
+fn irreplaceable(is_confirmed: bool) -> DamagedFile {
+    let stage = Stage::Irreplaceable { is_confirmed, read_at: Instant::now() };
+    DamagedFile { dependents: None, stage }
 }
 
 fn engine_error(error: StorageError) -> EngineError {

@@ -295,3 +295,48 @@ fn a_damaged_file_with_votes_is_never_removed() {
     fixture.database.sync_and_mark();
     assert!(matches!(try_open(fixture.crash().path()), Err(OpenError::Damaged { .. })));
 }
+
+#[test]
+fn a_start_beside_a_damaged_file_keeps_the_system_rows_of_the_partition_before_it() {
+    let mut fixture = store(SMALL);
+    fixture.database.compact(Family::Data, &keys::everything(), None);
+    let (generation, key) = (Generation(1).system(), Bytes::from_static(b"row"));
+    let record = Bytes::from_static(b"value");
+    fixture.write(vec![WriteOp::PutRecord { partition: BEFORE, generation, key, record }]);
+    fixture.database.sync_and_mark();
+
+    let range = keys::data_range(PARTITION, Generation(1));
+    let files = fixture.database.live_files();
+    let table = files.iter().find(|it| it.family == Family::Data && it.overlaps(&range)).unwrap();
+    let file = fixture.database.path_of(table);
+    let fixture = restart_with(fixture, || fs::remove_file(file).unwrap());
+
+    let row = fixture.database.get(BEFORE, generation, b"row").unwrap();
+    assert_eq!(row, Some(Bytes::from_static(b"value")));
+}
+
+#[test]
+fn a_store_starts_although_its_first_compaction_meets_a_bad_block() {
+    let mut fixture = store(SMALL);
+    let file = newest_file(&fixture, Family::Data, "sst");
+    let data = fixture.database.family(Family::Data);
+    let paused = [("disable_auto_compactions", "true")];
+    fixture.database.inner.db.set_options_cf(data, &paused).unwrap();
+    for _ in 0..8 {
+        write_round(&mut fixture, PARTITION, 2, SMALL);
+        fixture.flush();
+    }
+    // The start has to write, and reading these rows takes long enough for the compaction to fail.
+    let stale = |number: u64| WriteOp::PutRecord {
+        partition: PartitionId::new(9),
+        generation: Generation(number),
+        key: Bytes::new(),
+        record: record(1, b"v"),
+    };
+    fixture.write((1..2000).map(stale).collect());
+    fixture.database.sync_and_mark();
+
+    let fixture = restart_with(fixture, || flip(&file, 5));
+    assert_eq!(fixture.database.damaged_files().len(), 1);
+    assert_eq!(unreadable(&fixture.database), [BEFORE]);
+}
