@@ -9,7 +9,7 @@ mod salvage;
 mod scan;
 mod shadow;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::ops::ControlFlow;
@@ -33,6 +33,7 @@ use self::shadow::{Shadow, Strictness, newest_manifest};
 use super::boot::parse_index;
 use super::error::{Damage, OpenError, StorageError, chain};
 use super::identity::{self, FORMAT_FILE, LOCK_FILE, STORE};
+use super::internals::{Files, TableItem};
 use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange, LOG_KEY_BYTES, MetaKey};
 use super::read_point::scan_options;
 use super::wal::{self, Position, WalError};
@@ -57,6 +58,8 @@ pub struct StoppedStore {
     pub losses: Vec<String>,
     /// Whether the store may lack writes that `salvage` does not account for.
     pub has_unknown_losses: bool,
+    /// Whether the WAL's mark is lost, so that any part of the WAL's end may be missing.
+    pub is_wal_unmarked: bool,
     /// What is known about the replicas, if the WAL could not be replayed as usual.
     pub salvage: Option<Salvage>,
 }
@@ -127,8 +130,10 @@ impl StoppedStore {
             losses.push("it is marked as having lost writes".to_owned());
         }
         // Below feature level 6, the synced marks may not exist.
+        let is_unmarked =
+            |name| level >= Level::SYNC_MARKS && synced::read_mark(path, name).is_none();
         for name in [synced::WAL, synced::MANIFEST] {
-            if level >= Level::SYNC_MARKS && synced::read_mark(path, name).is_none() {
+            if is_unmarked(name) {
                 losses.push(format!(
                     "{name} is missing or damaged, so a truncated log would go unnoticed"
                 ));
@@ -148,6 +153,7 @@ impl StoppedStore {
             replicas,
             losses,
             has_unknown_losses,
+            is_wal_unmarked: is_unmarked(synced::WAL),
             salvage,
         })
     }
@@ -250,13 +256,64 @@ impl StoppedStore {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Visits the keys of a generation without reading values, so that a damaged blob file does not
-    /// end the scan. Returns whether all keys could be read.
+    /// Visits the keys of a generation that are outside unreadable blocks. Their values may be
+    /// unreadable. If there is such a block, returns the last key before it.
     ///
     /// # Errors
     /// The first error from `visit`.
-    #[expect(unsafe_code, reason = "the wrapper cannot iterate without reading values")]
     pub fn keys<E>(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        mut visit: impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<Option<Vec<u8>>, E> {
+        let mut last = Vec::new();
+        let is_complete = self.scan_keys(partition, generation, |key| {
+            key.clone_into(&mut last);
+            visit(key)
+        })?;
+        if is_complete {
+            return Ok(None);
+        }
+
+        let mut rest = keys::data_range(partition, generation);
+        rest.from.extend(last.iter().chain(&[0]));
+        for key in self.keys_in_files(&rest) {
+            let key = &key[DATA_PREFIX_BYTES..];
+            if !matches!(self.row(partition, generation, key), Ok(None)) {
+                visit(key)?;
+            }
+        }
+        Ok(Some(last))
+    }
+
+    /// Lists the keys of a range file by file, including deleted keys.
+    fn keys_in_files(&self, range: &KeyRange) -> BTreeSet<Vec<u8>> {
+        let mut found = BTreeSet::new();
+        let mut add = |item: TableItem<'_>| {
+            match item {
+                TableItem::Key(key) if key >= &range.to[..] => return ControlFlow::Break(()),
+                TableItem::Key(key) => drop(found.insert(key.to_vec())),
+                TableItem::DeletedRange { .. } | TableItem::Unreadable { .. } => {}
+            }
+            ControlFlow::Continue(())
+        };
+
+        // The caller reports that keys are missing.
+        let files = Files(&self.db);
+        let _ = files.visit_memtables(&range.from, &mut add);
+        for table in
+            files.live().iter().filter(|it| it.family == Family::Data && it.overlaps(range))
+        {
+            let _ = files.visit_table(table, &range.from, &mut add);
+        }
+        found
+    }
+
+    /// Visits keys without reading values, so that a damaged blob file does not end the scan. Returns
+    /// whether the scan has reached the end.
+    #[expect(unsafe_code, reason = "the wrapper cannot iterate without reading values")]
+    fn scan_keys<E>(
         &self,
         partition: PartitionId,
         generation: Generation,

@@ -212,3 +212,32 @@ async fn a_directory_is_read_without_its_small_files_and_without_its_log() -> an
     check_restores(&created, "v", KEYS).await?;
     cluster.finish()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bad_block_costs_only_its_keys_and_lost_marks_need_partial() -> anyhow::Result<()> {
+    let cluster = crate::damaged_disks::start(&[], 1).await?;
+    let ledger = Default::default();
+    for prefix in ["a", "b", "c", "d"] {
+        crate::damaged_disks::fill(&cluster, &ledger, prefix).await?;
+    }
+    kvctl_ok(&cluster, &["compact"]).await?;
+    cluster.client().put(b"z-in-the-wal", "v".into(), &Default::default()).await?;
+    let all = directories(&cluster);
+    cluster.nodes().iter().try_for_each(|node| node.kill().map(drop))?;
+    ensure!(backup(&all, &[])?.1.status.success(), "the control has failed");
+
+    for mark in all.iter().flat_map(|it| [it.join("SYNCED"), it.join("SYNCED.copy")]) {
+        fs::write(mark, "")?;
+    }
+    let (_, unmarked) = backup(&all, &[])?;
+    ensure!(unmarked.status.code() == Some(19), "{unmarked:?}");
+
+    for node in 0..3 {
+        crate::damaged_disks::flip(&crate::damaged_disks::table_of(&cluster, node, "data")?, 20)?;
+    }
+    let (_, partial) = backup(&all, &["--partial".as_ref()])?;
+    let text = String::from_utf8_lossy(&partial.stdout);
+    let records: u32 = text.split_whitespace().last().unwrap_or_default().parse()?;
+    ensure!((370..400).contains(&records), "{records} of 401 keys: {}", stderr(&partial));
+    cluster.finish()
+}

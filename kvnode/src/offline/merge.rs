@@ -124,7 +124,7 @@ fn find_end(
     highest: LogPosition,
 ) -> (LogPosition, End) {
     let commit = holders.iter().map(|it| it.progress.commit).max().unwrap_or_default();
-    if commit > highest.index {
+    if commit > highest.index || holders.iter().all(|it| it.store.is_wal_unmarked) {
         return (highest, End::Lost);
     }
 

@@ -199,9 +199,7 @@ impl<'a> Replay<'a> {
         self.changed_items(&mut emit)?;
         let partition = self.partition;
         let generation = self.record.generation;
-        let mut last = Vec::new();
-        let is_complete = self.store.keys(partition, generation, |key| {
-            key.clone_into(&mut last);
+        let before_damage = self.store.keys(partition, generation, |key| {
             let row = self.row(RowKind::Record, key).ok().flatten();
             let item = row.and_then(|row| self.stored_item(key, row).ok());
             if item.is_none() && !self.records.contains_key(key) {
@@ -212,9 +210,9 @@ impl<'a> Replay<'a> {
             }
             item.flatten().map_or(Ok(()), &mut emit)
         })?;
-        if !is_complete {
+        if let Some(last) = before_damage {
             warn(&format!(
-                "the keys of partition {partition} are missing {}",
+                "some keys of partition {partition} are missing {}",
                 describe_position(&last)
             ));
         }
