@@ -20,6 +20,7 @@ use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
 use kvcore::partition::transaction::CutId;
 use kvcore::partition::{Command, Record, RestoredRecord, WriteOutcome};
+use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
 use kvcore::transaction::driver::{Allowance, ResponseBuffer};
 use kvcore::{Level, Version};
@@ -355,7 +356,7 @@ pub trait AdminService: KeyService {
     fn discard_unreadable(
         &self,
         node: NodeId,
-        partition: PartitionId,
+        discard: Discard,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>>;
 

@@ -62,9 +62,11 @@ impl Group {
             && (self.voters_outgoing.is_empty() || has_quorum(&self.voters_outgoing))
     }
 
+    /// A voter that is behind may need a snapshot, which a damaged one cannot send.
     fn is_unreadable(&self) -> bool {
-        let mut voters = self.voters.iter().chain(&self.voters_outgoing);
-        voters.all(|voter| matches!(voter.state, VoterState::Down | VoterState::Damaged))
+        let has =
+            |state| self.voters.iter().chain(&self.voters_outgoing).any(|it| it.state == state);
+        has(VoterState::Damaged) && !has(VoterState::Current) && !has(VoterState::Full)
     }
 
     /// Returns whether the group can serve only reads, for lack of disk space.
@@ -98,7 +100,7 @@ pub struct Availability {
     pub without_leader: u32,
     /// Groups without a leader that have a majority, and so will elect a leader automatically.
     pub electing: u32,
-    /// Groups that count as without a leader because every live voter is damaged. They have a majority.
+    /// Groups that count as without a leader because every live voter is damaged or behind. They have a majority.
     pub unreadable: u32,
     /// Groups that have a leader but reject new values, because too many voters have full disks.
     pub read_only: u32,

@@ -158,7 +158,7 @@ pub enum Event<R> {
     /// An operator's command to replace a local replica's data with a snapshot from another node.
     ReplaceData { group: GroupId },
     /// An operator's command to give up the rows that no replica can read.
-    DiscardUnreadable { group: GroupId },
+    DiscardUnreadable(rebuild::Discard),
     /// The result of [`Effect::Rebuild`].
     RebuildEnded { group: GroupId, generation: Generation, outcome: rebuild::Outcome },
     /// A reading of the wall clock.

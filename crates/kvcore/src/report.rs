@@ -252,7 +252,7 @@ pub struct RaftReport {
     /// or from all other voters.
     #[serde(with = "Since::<18>")]
     pub is_log_in_doubt: bool,
-    /// Describes the ranges that the last rebuild could not read on any replica.
+    /// Describes the ranges that no running replica can read.
     #[serde(with = "Since::<18>")]
     pub unreadable: Vec<String>,
 }
@@ -307,7 +307,10 @@ impl RaftReport {
             },
             is_damaged: summary.is_damaged && level >= Level::DAMAGE_REPORTS,
             is_log_in_doubt: summary.is_log_in_doubt && level >= Level::DAMAGE_REPORTS,
-            unreadable: summary.unreadable.iter().map(ToString::to_string).collect(),
+            unreadable: match level >= Level::MERGED_REBUILDS {
+                true => summary.unreadable.clone(),
+                false => Vec::new(),
+            },
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use integration_tests::caller::Caller;
-use integration_tests::cluster::Cluster;
+use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::ledger::Ledger;
 use integration_tests::plans::{PLAN_DEADLINE, wait_check};
 
@@ -73,6 +73,54 @@ async fn a_node_that_needs_a_snapshot_supplies_a_block_while_the_third_is_down()
     cluster.node(2).start()?;
     wait_check(&cluster, PLAN_DEADLINE).await?;
     ledger.check_everywhere(&cluster).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_can_be_given_up_after_a_lost_node_was_replaced() -> anyhow::Result<()> {
+    let (mut cluster, _) = filled(&[]).await?;
+    damage(&cluster, [45; 3]).await?;
+    cluster.node(2).kill()?;
+    cluster.add_spare("z3").await?;
+    run_on(&[cluster.node(0)], "--timeout 1s scan").await?;
+    eventually(&cluster, "status", 0, "partition 0: keys after").await?;
+    expect(&cluster, "scrub --discard-unreadable 0 --yes", 2, "n3 may still have").await?;
+
+    eventually(&cluster, "status", 0, "z3 down").await?;
+    expect(&cluster, "replace n3 n4", 0, "").await?;
+    expect(&cluster, "plan apply --yes", 0, "").await?;
+    eventually(&cluster, "status", 0, "kvctl scrub --discard-unreadable 0").await?;
+    // The node can be evicted only once the membership service has declared it down.
+    eventually(&cluster, "scrub --discard-unreadable 0 --yes", 0, "1 partition rebuilt").await?;
+
+    wait_check(&cluster, PLAN_DEADLINE).await?;
+    let left = expect(&cluster, "scan", 0, "").await?.split(' ').count();
+    ensure!((300..400).contains(&left), "{left} of 400 keys are left");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sole_replica_serves_its_other_keys_until_the_unreadable_ones_are_given_up()
+-> anyhow::Result<()> {
+    let options = ClusterOptions { nodes: 1, zones: 1, partitions: 1, ..ClusterOptions::default() };
+    let cluster = Cluster::start(options).await?;
+    let ledger = Ledger::default();
+    for prefix in ["a", "b"] {
+        fill(&cluster, &ledger, prefix).await?;
+    }
+    expect(&cluster, "compact", 0, "").await?;
+    stop(&cluster, 0).await?;
+    flip(&table_of(&cluster, 0, "data")?, 70)?;
+    cluster.restart(0).await?;
+
+    ensure!(run_on(&[cluster.node(0)], "--timeout 1s scan b").await?.0 != 0, "no read fails");
+    eventually(&cluster, "status", 0, "kvctl scrub --discard-unreadable 0").await?;
+    expect(&cluster, "scan a --limit 10", 0, "a-").await?;
+
+    expect(&cluster, "scrub --discard-unreadable 0 --yes", 0, "1 partition rebuilt").await?;
+    let left = eventually(&cluster, "scan", 0, "").await?.split(' ').count();
+    ensure!((160..200).contains(&left), "{left} of 200 keys are left");
+    eventually(&cluster, "scrub", 0, "identical").await?;
     cluster.finish()
 }
 

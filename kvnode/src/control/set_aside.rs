@@ -53,9 +53,9 @@ impl SetAsideKeeper {
 
     /// Deletes a store if that is safe. Returns a problem that needs an operator.
     async fn try_delete(&self, store: &SetAsideStore, bytes: u64) -> Option<String> {
-        let path = store.path.display();
-        let detail =
-            format!("a corrupt store was set aside, and this node has replaced it ({path})");
+        // Messages show node IDs as names, which would spoil the directory's own name.
+        let path = format!("the old store in {}", store.path.with_file_name("").display());
+        let detail = format!("this node has replaced a corrupt store, and keeps {path} for now");
         self.alarms.notice(AlarmKind::DiskDamage, detail);
 
         match self.check_deletion(store).await {

@@ -1,14 +1,16 @@
 //! Lists the keys that no running replica can read, and gives them up at an operator's command.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use kvapi::scrub::{UnreadableData, UnreadablePartition};
-use kvcore::GroupId;
-use kvcore::decisions::unreadable::stuck_partitions;
+use kvcore::cluster::{RecoveryId, RecoveryProposal};
+use kvcore::decisions::unreadable::{AbsentHolders, absent_holders, stuck_partitions};
+use kvcore::rebuild::Discard;
 use kvcore::report::RaftReport;
-use placement::{NodeId, PartitionId};
+use placement::PartitionId;
 
-use super::commands::{CommandError, newest_view};
+use super::commands::{CommandError, newest_view, submit};
 use super::survey;
 use crate::service::AdminService;
 use crate::status::plans::name_of;
@@ -48,13 +50,9 @@ pub async fn discard(
         return Err(CommandError::Malformed { reason });
     };
 
-    let members = view.state.desired(GroupId::of_partition(partition));
-    let learners = members.learners.iter().map(|member| member.node);
-    let nodes = raft.voters.iter().chain(&raft.voters_outgoing).copied().chain(learners);
-    let is_down = |node: &NodeId| !reports.contains_key(node) && !view.state.is_evicted(*node);
-    let down: Vec<String> = nodes.filter(is_down).map(|node| name_of(&view, node)).collect();
-    if !down.is_empty() {
-        let names = all_of(down);
+    let AbsentHolders { awaited, lost } = absent_holders(&view.state, &reports, (partition, raft));
+    if !awaited.is_empty() {
+        let names = all_of(awaited.iter().map(|node| name_of(&view, *node)));
         let reason = format!(
             "{names} may still have the unreadable keys of partition {partition}: restart or replace \
              {names} first"
@@ -62,6 +60,19 @@ pub async fn discard(
         return Err(CommandError::Malformed { reason });
     }
 
-    service.discard_unreadable(node, partition, deadline).await?;
+    // A node that returned with the rows would differ from the others.
+    if !lost.iter().all(|node| view.state.is_evicted(*node)) {
+        let eviction = RecoveryProposal {
+            id: RecoveryId(rand::random()),
+            lost_nodes: lost.clone(),
+            partitions: Vec::new(),
+            non_voting: BTreeSet::new(),
+            at_ms: 0,
+        };
+        submit(service, eviction.into_command(view.state.level), deadline).await?;
+    }
+
+    let discard = Discard { partition, evicted: lost.into_iter().collect() };
+    service.discard_unreadable(node, discard, deadline).await?;
     Ok(UnreadableData::new(vec![UnreadablePartition::new(partition, raft.unreadable.clone())]))
 }

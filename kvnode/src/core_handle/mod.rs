@@ -391,7 +391,7 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::DiskHeadroom(_)
         | Event::DataUnreadable { .. }
         | Event::ReplaceData { .. }
-        | Event::DiscardUnreadable { .. }
+        | Event::DiscardUnreadable(_)
         | Event::RebuildEnded { .. }
         | Event::WallClock { .. }
         | Event::ShardMessage { .. }

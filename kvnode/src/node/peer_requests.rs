@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use futures_util::future::join_all;
+use kvcore::Event;
+use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
 use kvcore::{Level, Rejection};
 use placement::{NodeId, PartitionId};
@@ -129,14 +131,14 @@ impl Node {
     pub(crate) async fn discard_unreadable(
         &self,
         node: NodeId,
-        partition: PartitionId,
+        discard: Discard,
         deadline: Instant,
     ) -> Result<(), RequestError> {
         if node == self.id() {
-            self.router.store().discard_unreadable(partition).await;
+            self.router.store().core.deliver(Event::DiscardUnreadable(discard)).await;
             return Ok(());
         }
-        let request = PeerRequest::DiscardUnreadable { partition };
+        let request = PeerRequest::DiscardUnreadable(discard);
         self.execute_on(node, request, deadline).await.map_err(|_| RequestError::OutcomeUnknown)
     }
 

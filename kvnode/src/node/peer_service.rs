@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvcore::Event;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, Registration};
 use kvcore::message::PeerMessage;
 use kvcore::transaction::driver::Cluster;
@@ -273,9 +274,9 @@ impl PeerService for PeerHandler {
                     self.snapshots.clone().serve_rows(database, partition, range, responder),
                 );
             }
-            PeerRequest::DiscardUnreadable { partition } => {
+            PeerRequest::DiscardUnreadable(discard) => {
                 self.respond_async(responder, async move |store| {
-                    store.discard_unreadable(partition).await;
+                    store.core.deliver(Event::DiscardUnreadable(discard)).await;
                     PeerResponse::Done
                 })
             }

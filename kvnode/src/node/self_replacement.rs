@@ -126,7 +126,9 @@ fn may_try(config: &NodeConfig) -> bool {
 
     let replacements = SetAsideStore::count_recent(directory, REPLACEMENTS_PERIOD);
     if replacements >= REPLACEMENTS_MAX {
-        tracing::error!("this is store {replacements} that was damaged today: replace the disk");
+        tracing::error!(
+            "this node has replaced its store {replacements} times today: replace the disk"
+        );
     }
     replacements < REPLACEMENTS_MAX
 }

@@ -15,6 +15,7 @@ use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
 use kvcore::partition::transaction::CutId;
 use kvcore::partition::{Command, Record, RestoredRecord, WriteOutcome};
+use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
 use kvcore::transaction::Transaction;
 use kvcore::transaction::driver::Allowance;
@@ -320,10 +321,10 @@ impl AdminService for NodeService {
     fn discard_unreadable(
         &self,
         node: NodeId,
-        partition: PartitionId,
+        discard: Discard,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>> {
-        Box::pin(async move { self.node.discard_unreadable(node, partition, deadline).await })
+        Box::pin(async move { self.node.discard_unreadable(node, discard, deadline).await })
     }
 
     fn compaction(

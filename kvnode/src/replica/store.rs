@@ -246,12 +246,6 @@ impl LocalStore {
         }
     }
 
-    /// Lets the local replica give up the rows that no replica can read.
-    pub async fn discard_unreadable(&self, partition: PartitionId) {
-        let group = GroupId::of_partition(partition);
-        self.core.deliver(Event::DiscardUnreadable { group }).await;
-    }
-
     /// Waits for the core's reply until the deadline.
     pub(crate) async fn wait_for_reply(
         &self,

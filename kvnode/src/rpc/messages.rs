@@ -13,7 +13,7 @@ use kvcore::identity::Fence;
 use kvcore::log_summary::Anchor;
 use kvcore::partition::transaction::{CutId, Holder, TransactionId};
 use kvcore::partition::{Command, Prefixes, WriteOutcome};
-use kvcore::rebuild::{RowRange, SourcePage};
+use kvcore::rebuild::{Discard, RowRange, SourcePage};
 use kvcore::report::NodeReport;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Overload, Rejection, Revision, SnapshotId};
@@ -192,7 +192,7 @@ pub enum PeerRequest {
     /// Return the first page of these rows that the receiver's replica can read. Since feature level 18.
     ReadRows { partition: PartitionId, range: RowRange },
     /// Give up the rows of the receiver's replica that no replica can read. Since feature level 18.
-    DiscardUnreadable { partition: PartitionId },
+    DiscardUnreadable(Discard),
 }
 
 /// The response to a [`PeerRequest`].
@@ -346,8 +346,8 @@ impl PeerRequest {
                 | Self::RetainCut { .. }
                 | Self::Wounded(_)
                 | Self::IsUncommitted(_)
-                | Self::DiscardUnreadable { .. }
                 | Self::SupportedLevel => 512,
+                Self::DiscardUnreadable(discard) => 16 * discard.evicted.len(),
                 Self::RecoverGroup0 { evicted } => 16 * evicted.len(),
                 Self::ReplaceData { partitions }
                 | Self::FindLeaders { partitions }

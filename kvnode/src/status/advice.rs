@@ -8,7 +8,7 @@ use kvcore::Level;
 use kvcore::cluster::{Health, returned_node};
 use kvcore::decisions::links::{Links, witness};
 use kvcore::decisions::survey::Survey;
-use kvcore::decisions::unreadable::stuck_partitions;
+use kvcore::decisions::unreadable::{absent_holders, stuck_partitions};
 use kvcore::health::Sickness;
 use kvcore::report::{RaftReport, Reports};
 use migration::{AbortReason, Move, Obstacle, Phase, Plan, PlanKind, Stage};
@@ -85,7 +85,7 @@ pub fn next_step(
         .or_else(|| super::warnings::old_releases(view, reports))
         .or_else(|| confirm_logs(view, nodes, availability, reports))
         .or_else(|| restart(view, nodes, availability, reports))
-        .or_else(|| give_up_unreadable(reports))
+        .or_else(|| give_up_unreadable(view, reports))
         .or_else(|| availability.without_majority.iter().any(is_lost).then(lost))
         .or_else(|| nodes.iter().find_map(|node| join_again(view, node.id)))
         .or_else(|| fix_network(view, reports))
@@ -266,7 +266,7 @@ fn restart(
             let disks = if down.len() == 1 { "its disk is" } else { "their disks are" };
             format!("{start}; if {disks} lost, `kvctl recover`")
         }
-        _ if unreadable_partitions(view, reports) > 0 || !stuck_partitions(reports).is_empty() => {
+        _ if unreadable_partitions(view, reports) > 0 => {
             format!("{start}: the running replicas of some partitions are damaged")
         }
         _ if down.len() == 1 && view.state.maintenance.contains(&first.id) => format!(
@@ -307,7 +307,7 @@ fn restart(
     })
 }
 
-/// Returns the number of partitions that have a majority, but only damaged replicas.
+/// Returns the number of partitions that have a majority, but no intact and current replica.
 fn unreadable_partitions(view: &View, reports: &Reports) -> u32 {
     if !reports.values().flat_map(|report| &report.replicas).any(|it| it.raft.is_damaged) {
         return 0;
@@ -316,9 +316,17 @@ fn unreadable_partitions(view: &View, reports: &Reports) -> u32 {
     Survey { state: &view.state, reports, is_live }.partitions().unreadable
 }
 
-/// Advice if all replicas of a partition are running, and none can read some of its keys.
-fn give_up_unreadable(reports: &Reports) -> Option<String> {
-    let partition = *stuck_partitions(reports).keys().next()?;
+/// Advice if no running replica of a partition can read some of its keys.
+fn give_up_unreadable(view: &View, reports: &Reports) -> Option<String> {
+    let (partition, (_, raft)) = stuck_partitions(reports).pop_first()?;
+    let awaited = absent_holders(&view.state, reports, (partition, raft)).awaited;
+    if !awaited.is_empty() {
+        let names = all_of(awaited.iter().map(|node| name_of(view, *node)));
+        return Some(format!(
+            "restart {names}: no running replica can read some keys of partition {partition}"
+        ));
+    }
+
     Some(format!(
         "no replica can read some keys of partition {partition}: copy the data directories, run `kvctl \
          scrub --discard-unreadable {partition}`, then restore the lost keys with `kvctl undo`"

@@ -104,7 +104,7 @@ fn now(
             (format!("{lost} of {all} partitions {verb} electing a leader"), "; ")
         }
         lost if lost == partitions.unreadable => {
-            (format!("{lost} of {all} partitions: every running replica is damaged"), "; ")
+            (format!("{lost} of {all} partitions: no running replica is intact and current"), "; ")
         }
         lost => {
             let verb = if lost == 1 { "has" } else { "have" };

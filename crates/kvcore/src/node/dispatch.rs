@@ -159,13 +159,9 @@ impl<R> Parts<R> {
                 Some(replica) if group != GroupId::CLUSTER => replica.distrust_data(turn),
                 Some(_) | None => {}
             },
-            Event::DiscardUnreadable { group } => {
-                let host = self.host(group);
-                let members = host.replicas.get(group).map(|it| &it.raft.configuration().members);
-                let nodes = members.into_iter().flatten().map(|member| member.node);
-                let evicted = nodes.filter(|node| host.is_evicted(*node)).collect();
-                if let Some(replica) = self.touch(group) {
-                    replica.rebuilder.allow_discard(evicted);
+            Event::DiscardUnreadable(discard) => {
+                if let Some(replica) = self.touch(GroupId::of_partition(discard.partition)) {
+                    replica.discard_unreadable(discard.evicted, turn);
                 }
             }
             Event::RebuildEnded { group, generation, outcome } => {
@@ -316,10 +312,13 @@ impl<R> Parts<R> {
                 }
             }
             PeerMessage::ReplicaQuery { group } => {
+                let node = self.shard.host.node;
                 if self.shard.host.may_communicate(from)
                     && let Some(replica) = self.host(group).replicas.get(group)
                 {
-                    replica.report_state(from, turn);
+                    let state = Box::new(replica.state(node));
+                    let message = PeerMessage::ReplicaState { group, state };
+                    turn.effects.push(Effect::Send { to: from, message });
                 }
             }
             PeerMessage::ReplicaState { group, state } => {

@@ -4,6 +4,7 @@
 use crate::event::Event;
 use crate::ids::GroupId;
 use crate::message::{GroupHeartbeat, PeerMessage};
+use crate::rebuild::Discard;
 use crate::shards::{ShardId, Shards};
 
 impl Shards {
@@ -34,6 +35,7 @@ impl Shards {
             | Event::Read { partition, .. }
             | Event::DelayWrites { partition, .. }
             | Event::AnnounceCommit { partition }
+            | Event::DiscardUnreadable(Discard { partition, .. })
             | Event::RenewLease { partition } => self.of(GroupId::of_partition(partition)),
             Event::Prefetched { ticket, .. } => self.of(GroupId::of_partition(ticket.partition)),
             Event::EntriesFetched { group, .. }
@@ -46,7 +48,6 @@ impl Shards {
             | Event::ExpiredFound { group, .. }
             | Event::TransferLeadership { group, .. }
             | Event::DataUnreadable { group, .. }
-            | Event::DiscardUnreadable { group }
             | Event::RebuildEnded { group, .. }
             | Event::ReplaceData { group } => self.of(group),
             Event::Synced { sync } => self.of_sync(sync),

@@ -106,6 +106,14 @@ pub struct Rebuilt {
     pub discarded: Vec<RowRange>,
 }
 
+/// An operator's command to give up the rows of a partition that no replica can read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Discard {
+    pub partition: PartitionId,
+    /// The members that group 0 has evicted.
+    pub evicted: Vec<NodeId>,
+}
+
 /// Decides how a damaged replica is rebuilt. Returns `None` if a healthy voter has its state or can
 /// reach it, and so will send a snapshot. The replica has the committed entries up to `committed`.
 #[must_use]

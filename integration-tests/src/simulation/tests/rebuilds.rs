@@ -168,6 +168,6 @@ fn a_row_that_is_unreadable_everywhere_is_named_and_never_taken_for_absent() {
     assert_eq!(cluster.world.counters.rebuilds, 0);
     for node in 0..3 {
         let summary = cluster.world.summary(node, group()).expect("it has a replica");
-        assert_eq!(summary.unreadable, [range_of("b")], "n{node}");
+        assert_eq!(summary.unreadable, [range_of("b").to_string()], "n{node}");
     }
 }

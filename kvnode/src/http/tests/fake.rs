@@ -15,6 +15,7 @@ use kvcore::cluster::{BootstrapSpec, InitialNode, bootstrap_state};
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError};
 use kvcore::decisions::bootstrap::{BootstrapStart, BootstrapSummary};
 use kvcore::partition::{Command, PartitionState, Record, RecordMap, RestoredRecord, WriteOutcome};
+use kvcore::rebuild::Discard;
 use kvcore::report::{NodeReport, RaftReport, RaftRole, ReplicaReport};
 use kvcore::transaction::driver::Allowance;
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Overload, Version};
@@ -451,10 +452,10 @@ impl AdminService for FakeNode {
     fn discard_unreadable(
         &self,
         node: NodeId,
-        partition: PartitionId,
+        discard: Discard,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>> {
-        self.replace_data(node, vec![partition], deadline)
+        self.replace_data(node, vec![discard.partition], deadline)
     }
 
     fn replace_data(

@@ -11,7 +11,6 @@ use crate::group::raft_group::Damage;
 use crate::group::turn::Turn;
 use crate::ids::{Generation, LogIndex};
 use crate::level::Level;
-use crate::message::PeerMessage;
 use crate::rebuild::{self, DataState, Rebuilt, ReplicaState, Source};
 use crate::storage::StoreError;
 
@@ -20,6 +19,15 @@ impl<R> Replica<R> {
     pub fn data_unreadable(&mut self, reason: String, turn: &mut Turn<'_, R>) {
         turn.effects.push(Effect::Alarm(Alarm::UnreadableData { group: self.raft.group, reason }));
         self.replace_data(Damage::Unreadable, turn);
+        self.rebuilder.has_failed_reads |= !self.raft.is_damaged();
+    }
+
+    /// Lets a rebuild give up the rows that no replica can read. A sole voter stops serving for that.
+    pub fn discard_unreadable(&mut self, evicted: Vec<NodeId>, turn: &mut Turn<'_, R>) {
+        if self.rebuilder.has_failed_reads {
+            self.stop_serving(Damage::Unreadable, turn);
+        }
+        self.rebuilder.allow_discard(evicted);
     }
 
     /// Starts to replace all data with a snapshot, because even the readable rows may be wrong.
@@ -91,7 +99,8 @@ impl<R> Replica<R> {
     }
 
     fn rebuild_if_needed(&mut self, others: &[ReplicaState], turn: &mut Turn<'_, R>) {
-        let Some(own) = self.state().filter(|own| own.data == DataState::Damaged) else { return };
+        let own = self.raft.configuration().node_of(self.raft.id).map(|node| self.state(node));
+        let Some(own) = own.filter(|own| own.data == DataState::Damaged) else { return };
         if !self.rebuilder.is_attempt_due(turn.now)
             || self.incoming.is_repair_delayed(turn.now)
             || self.machine.is_parked()
@@ -109,9 +118,9 @@ impl<R> Replica<R> {
         }
     }
 
-    fn state(&self) -> Option<ReplicaState> {
+    /// Describes this replica, which is on `node`. A replica without data has no configuration yet.
+    pub fn state(&self, node: NodeId) -> ReplicaState {
         let log = self.raft.log();
-        let node = self.raft.configuration().node_of(self.raft.id)?;
         let member = Member { replica: self.raft.id, node };
         let data = match self.raft.damage() {
             _ if self.raft.is_set_aside() => DataState::Untrusted,
@@ -120,20 +129,12 @@ impl<R> Replica<R> {
             None => DataState::Healthy,
         };
 
-        Some(ReplicaState {
+        ReplicaState {
             source: Source { member, generation: log.record.generation },
             data,
             applied: log.progress.applied.index,
             last: log.last(),
             state: log.progress.state,
-        })
-    }
-
-    /// Responds to a damaged replica's survey.
-    pub fn report_state(&self, to: NodeId, turn: &mut Turn<'_, R>) {
-        if let Some(state) = self.state().map(Box::new) {
-            let message = PeerMessage::ReplicaState { group: self.raft.group, state };
-            turn.effects.push(Effect::Send { to, message });
         }
     }
 

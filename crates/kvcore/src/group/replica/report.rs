@@ -66,7 +66,7 @@ impl<R> Replica<R> {
             is_set_aside: self.raft.is_set_aside(),
             is_disputed: self.log_matcher.is_disputed(),
             is_damaged: self.raft.is_damaged(),
-            unreadable: self.rebuilder.unreadable().to_vec(),
+            unreadable: self.rebuilder.describe_unreadable(),
             is_log_in_doubt: self.raft.is_log_in_doubt(),
             expiry_lag: self.expiry.lag(),
             stalled_on: self.stall.stalled_on(),

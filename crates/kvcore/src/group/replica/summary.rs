@@ -10,7 +10,6 @@ use crate::group::membership::verify::Difference;
 use crate::group::snapshot::Outpaced;
 use crate::ids::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term};
 use crate::partition::PartitionState;
-use crate::rebuild::RowRange;
 use crate::storage::Comparison;
 
 /// A replica's role in its group.
@@ -61,8 +60,8 @@ pub struct GroupSummary {
     pub is_disputed: bool,
     /// Whether the replica has stopped serving until its data is replaced.
     pub is_damaged: bool,
-    /// The ranges that the last rebuild could not read on any replica.
-    pub unreadable: Vec<RowRange>,
+    /// Describes the ranges that no replica can read.
+    pub unreadable: Vec<String>,
     /// Whether the log may have lost entries, so that the replica cannot always vote.
     pub is_log_in_doubt: bool,
     /// How far this leader is behind with the removal of expired rows.

@@ -30,6 +30,8 @@ pub(crate) struct Rebuilder {
     unreadable: Vec<RowRange>,
     /// Once an operator has given up those ranges: the evicted members, which cannot object.
     discard_without: Option<Vec<NodeId>>,
+    /// Whether a read has failed on a sole voter, which keeps serving the other rows.
+    pub has_failed_reads: bool,
     /// Whether the last survey has shown that the leader cannot send the requested snapshot.
     pub is_request_futile: bool,
     /// The other members that the last survey has found damaged. They cannot take over the leadership.
@@ -58,8 +60,12 @@ impl Rebuilder {
         matches!(self.phase, Phase::Running(_) | Phase::Finished(..))
     }
 
-    pub fn unreadable(&self) -> &[RowRange] {
-        &self.unreadable
+    /// Describes the rows that are known to be unreadable on every replica.
+    pub fn describe_unreadable(&self) -> Vec<String> {
+        match self.unreadable.is_empty() && self.has_failed_reads {
+            true => vec!["the keys whose reads fail".to_owned()],
+            false => self.unreadable.iter().map(ToString::to_string).collect(),
+        }
     }
 
     /// Starts a survey when one is due. Returns the responses of a survey that has ended.
@@ -168,7 +174,7 @@ impl Rebuilder {
 
     /// Lets the next attempts give up the unreadable ranges.
     pub fn allow_discard(&mut self, evicted: Vec<NodeId>) {
-        if !self.unreadable.is_empty() {
+        if !self.unreadable.is_empty() || self.has_failed_reads {
             self.discard_without = Some(evicted);
             self.attempt_not_before = Time::ZERO;
         }

@@ -249,6 +249,16 @@ fn a_damaged_replica_votes_but_counts_as_missing() {
     assert!(maintenance::check(state, id(2), &reports, &reports).is_err());
     assert_eq!(maintenance::check(state, id(1), &reports, &reports), Ok(()));
 
+    let mut lagging = reports.clone();
+    damage(&mut lagging, 2);
+    for (node, report) in &mut lagging {
+        let index = if *node == id(3) { 10 } else { 1_000_000 };
+        for ReplicaReport { raft, .. } in &mut report.replicas {
+            (raft.applied, raft.commit, raft.last) = (index, index, index);
+        }
+    }
+    assert_eq!(survey(&lagging).with_leader(), 0);
+
     damage(&mut reports, 2);
     damage(&mut reports, 3);
     let partitions = survey(&reports);
