@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use crate::fake::Fake;
+use crate::support::status;
 
 #[test]
 fn a_scrub_outlasts_an_election() {
@@ -10,5 +11,6 @@ fn a_scrub_outlasts_an_election() {
     let fake = Fake::new();
     fake.respond("POST_v1_admin_scrub", &found(0));
     fake.respond("GET_v1_admin_scrub", &found(4));
+    fake.respond("GET_v1_admin_status", &status(true));
     assert_eq!(fake.prints(&["scrub"]), "4 partitions compared: all replicas are identical\n");
 }
