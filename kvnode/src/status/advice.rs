@@ -534,7 +534,8 @@ fn grow(
     reports: &Reports,
 ) -> Option<String> {
     let is_spare = |node: &&NodeStatus| {
-        node.stage == NodeStage::Spare && node.state == NodeState::Spare && !is_down(node)
+        let is_running = !is_down(node) && reports.contains_key(&node.id);
+        node.stage == NodeStage::Spare && node.state == NodeState::Spare && is_running
     };
     let is_short = redundancy.under_replicated || redundancy.needs_more_zones();
     let (spares, unwanted): (Vec<_>, Vec<_>) =

@@ -153,6 +153,19 @@ async fn huge_reported_sizes_do_not_overflow() {
     operator.get("/v1/admin/status").await;
 }
 
+#[tokio::test]
+async fn status_advises_joining_only_a_spare_that_responds() {
+    let operator = Operator::new().await;
+    let advises_join =
+        async || operator.get("/v1/admin/status").await["hint"].to_string().contains("join n4");
+    assert!(advises_join().await);
+
+    let mut reported = reports(&operator.fake().view().unwrap(), &[]);
+    reported.remove(&NodeId::from_u128(4));
+    *operator.fake().reports.lock().unwrap() = reported;
+    assert!(!advises_join().await);
+}
+
 fn apply_request(draft: &Value) -> Value {
     json!({
         "base_epoch": draft["preview"]["base_epoch"],
