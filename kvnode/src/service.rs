@@ -351,7 +351,7 @@ pub trait AdminService: KeyService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>>;
 
-    /// Instructs a node to give up the rows of a partition that no replica can read. Returns before it
+    /// Instructs a node to discard the rows of a partition that no replica can read. Returns before it
     /// has done so.
     fn discard_unreadable(
         &self,

@@ -104,7 +104,7 @@ impl UnreadablePartition {
     }
 }
 
-/// The body of `POST /v1/admin/scrub/unreadable`, which gives up the unreadable keys of a partition.
+/// The body of `POST /v1/admin/scrub/unreadable`, which discards the unreadable keys of a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]

@@ -157,7 +157,7 @@ pub enum Event<R> {
     },
     /// An operator's command to replace a local replica's data with a snapshot from another node.
     ReplaceData { group: GroupId },
-    /// An operator's command to give up the rows that no replica can read.
+    /// An operator's command to discard the rows that no replica can read.
     DiscardUnreadable(rebuild::Discard),
     /// The result of [`Effect::Rebuild`].
     RebuildEnded { group: GroupId, generation: Generation, outcome: rebuild::Outcome },

@@ -336,6 +336,15 @@ pub(super) fn read_level(path: &Path) -> Result<Option<Level>, OpenError> {
         Ok(mark) => match parse_level(path, &mark) {
             Ok(level) => Ok(copy.max(Some(level))),
             Err(OpenError::Foreign { .. }) if copy.is_some() => Ok(copy),
+            // A newer release may have stopped between writing the two files.
+            Err(error @ OpenError::NewerLevel { .. }) if copy.is_some() => {
+                let copy = small_files::copy_of(FORMAT_FILE);
+                tracing::error!(
+                    "{FORMAT_FILE} differs from {copy}: if no newer release has used this data \
+                     directory, {FORMAT_FILE} is damaged, so replace it with {copy}"
+                );
+                Err(error)
+            }
             Err(error) => Err(error),
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(copy),

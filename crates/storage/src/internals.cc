@@ -6,12 +6,14 @@
 #include <set>
 #include <string>
 
+#include "db/blob/blob_fetcher.h"
 #include "db/db_impl/db_impl.h"
 #include "db/job_context.h"
 #include "file/filename.h"
 #include "rocksdb/sst_file_reader.h"
 #include "table/block_based/block_based_table_factory.h"
 #include "table/block_based/block_based_table_reader.h"
+#include "table/get_context.h"
 #include "table/table_builder.h"
 #include "table/table_reader.h"
 
@@ -33,7 +35,7 @@ struct ringkv_bytes_t {
   size_t size;
 };
 struct ringkv_file_t {
-  uint64_t number, bytes;
+  uint64_t number, bytes, first_sequence, last_sequence;
   ringkv_bytes_t first_key, last_key, checksum;
   bool is_blob;
 };
@@ -168,6 +170,47 @@ class TolerantTableFactory : public BlockBasedTableFactory {
   const std::set<uint64_t> damaged_;
 };
 
+// Looks a key up as Version::Get does, but does not open the files that start after `sequence`.
+Status GetFromOlderFiles(const SuperVersion& view, const Slice& key, SequenceNumber sequence, PinnableSlice* value) {
+  const ReadOptions options;
+  const LookupKey lookup(key, sequence);
+  const VersionStorageInfo* files = view.current->storage_info();
+  VersionBlobFetcher blobs(view.current, options);
+  MergeContext merges;
+  SequenceNumber deleted_at = 0;
+  bool is_blob = false;
+  PinnableSlice stored;
+  GetContext context(view.cfd->user_comparator(), nullptr, nullptr, nullptr, GetContext::kNotFound, key, &stored,
+                     nullptr, nullptr, &merges, true, &deleted_at, SystemClock::Default().get(), nullptr, nullptr,
+                     nullptr, &is_blob, 0, &blobs);
+
+  for (int level = 0; level < files->num_levels(); level++) {
+    for (const FileMetaData* file : files->LevelFiles(level)) {
+      const bool has_key = key.compare(file->smallest.user_key()) >= 0 && key.compare(file->largest.user_key()) <= 0;
+      if (!has_key || file->fd.smallest_seqno > sequence) continue;
+
+      Status status = view.cfd->table_cache()->Get(options, view.cfd->internal_comparator(), *file,
+                                                   lookup.internal_key(), &context, view.mutable_cf_options);
+      if (!status.ok()) return status;
+
+      switch (context.State()) {
+        case GetContext::kNotFound:
+          if (deleted_at > 0) return Status::NotFound();
+          break;
+        case GetContext::kDeleted:
+          return Status::NotFound();
+        case GetContext::kFound:
+          if (is_blob) return view.current->GetBlob(options, key, stored, nullptr, value, nullptr);
+          value->PinSelf(stored);
+          return Status::OK();
+        default:
+          return Status::Corruption("unexpected kind of row");
+      }
+    }
+  }
+  return Status::NotFound();
+}
+
 }  // namespace
 
 extern "C" void ringkv_tolerate_tables(rocksdb_options_t* options, const uint64_t* numbers, size_t count) {
@@ -182,14 +225,15 @@ extern "C" void ringkv_visit_files(rocksdb_t* db, rocksdb_column_family_handle_t
 
   for (const auto& level : metadata.levels) {
     for (const auto& table : level.files) {
-      ringkv_file_t file{table.file_number,       table.size,                 Bytes(table.smallestkey),
-                         Bytes(table.largestkey), Bytes(table.file_checksum), false};
+      ringkv_file_t file{table.file_number,        table.size,
+                         table.smallest_seqno,     table.largest_seqno,
+                         Bytes(table.smallestkey), Bytes(table.largestkey),
+                         Bytes(table.file_checksum), false};
       visit(state, &file);
     }
   }
   for (const auto& blob : metadata.blob_files) {
-    ringkv_file_t file{blob.blob_file_number, blob.blob_file_size,        Bytes(Slice()),
-                       Bytes(Slice()),        Bytes(blob.checksum_value), true};
+    ringkv_file_t file{blob.blob_file_number, blob.blob_file_size, 0, 0, {}, {}, Bytes(blob.checksum_value), true};
     visit(state, &file);
   }
 }
@@ -255,6 +299,18 @@ extern "C" char* ringkv_visit_memtables(rocksdb_t* db, rocksdb_column_family_han
     if (!visit(state, kKey, Bytes(rows->user_key()), Bytes(Slice()))) break;
   }
   return ErrorOf(rows->status());
+}
+
+extern "C" char* ringkv_get_from_older_files(rocksdb_t* db, rocksdb_column_family_handle_t* family, ringkv_bytes_t key,
+                                             uint64_t sequence, void* state, void (*found)(void*, ringkv_bytes_t)) {
+  SuperVersion* view = Impl(db)->GetAndRefSuperVersion(Family(family));
+  PinnableSlice value;
+  const Status status = GetFromOlderFiles(*view, Slice(key.data, key.size), sequence, &value);
+  if (status.ok()) found(state, Bytes(value));
+
+  value.Reset();
+  Impl(db)->ReturnAndCleanupSuperVersion(Family(family), view);
+  return status.IsNotFound() ? nullptr : ErrorOf(status);
 }
 
 extern "C" uint64_t ringkv_newest_file(rocksdb_t* db, rocksdb_column_family_handle_t* family) {

@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use bytes::Bytes;
 use librocksdb_sys as ffi;
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, DB, Options};
 use thiserror::Error;
@@ -54,6 +55,10 @@ pub(crate) struct LiveFile {
     pub name: FileName,
     pub family: Family,
     pub bytes: u64,
+    /// The sequence numbers of the oldest and the newest write. A compaction into the last level can
+    /// replace a write's number with 0.
+    pub first_sequence: u64,
+    pub last_sequence: u64,
     /// Empty for a blob file.
     pub first_key: Vec<u8>,
     pub last_key: Vec<u8>,
@@ -121,6 +126,8 @@ impl RawBytes {
 struct RawFile {
     number: u64,
     bytes: u64,
+    first_sequence: u64,
+    last_sequence: u64,
     first_key: RawBytes,
     last_key: RawBytes,
     checksum: RawBytes,
@@ -159,6 +166,14 @@ unsafe extern "C" {
         from: RawBytes,
         state: *mut c_void,
         visit: VisitKeys,
+    ) -> *mut c_char;
+    fn ringkv_get_from_older_files(
+        db: Store,
+        family: FamilyHandle,
+        key: RawBytes,
+        sequence: u64,
+        state: *mut c_void,
+        found: unsafe extern "C" fn(*mut c_void, RawBytes),
     ) -> *mut c_char;
     fn ringkv_newest_file(db: Store, family: FamilyHandle) -> u64;
     fn ringkv_visit_first_key(
@@ -216,6 +231,8 @@ impl Files<'_> {
                     name: name(raw.number),
                     family: *family,
                     bytes: raw.bytes,
+                    first_sequence: raw.first_sequence,
+                    last_sequence: raw.last_sequence,
                     first_key: raw.first_key.get().to_vec(),
                     last_key: raw.last_key.get().to_vec(),
                     checksum: raw.checksum.get().try_into().ok().map(u32::from_be_bytes),
@@ -262,7 +279,31 @@ impl Files<'_> {
         unsafe { result(ringkv_visit_memtables(self.raw(), family, from, state, visit_item)) }
     }
 
-    fn family(&self, family: Family) -> &ColumnFamily {
+    /// Reads the newest version of a key of `data` that is no later than `sequence`. Reads neither the
+    /// memtables nor the files that have only later writes. A later write may have replaced that version.
+    pub fn get_from_older_files(
+        &self,
+        key: &[u8],
+        sequence: u64,
+    ) -> Result<Option<Bytes>, EngineError> {
+        unsafe extern "C" fn set(state: *mut c_void, value: RawBytes) {
+            // SAFETY: `state` is the option that is passed below, and the value is valid during this
+            // call.
+            unsafe { *state.cast::<Option<Bytes>>() = Some(Bytes::copy_from_slice(value.get())) }
+        }
+
+        let family = self.family(Family::Data).inner();
+        let key = RawBytes { data: key.as_ptr(), size: key.len() };
+        let mut value = None::<Bytes>;
+        let state = (&raw mut value).cast();
+        // SAFETY: the store and its column family are open. The key and the state outlive the call.
+        unsafe {
+            result(ringkv_get_from_older_files(self.raw(), family, key, sequence, state, set))
+        }?;
+        Ok(value)
+    }
+
+    pub fn family(&self, family: Family) -> &ColumnFamily {
         self.0.cf_handle(family.name()).expect("opened with every column family")
     }
 

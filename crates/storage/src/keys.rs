@@ -230,11 +230,11 @@ pub fn cluster_changes() -> KeyRange {
     KeyRange { from: vec![TAG_CLUSTER_CHANGE], to: vec![TAG_CLUSTER_CHANGE + 1] }
 }
 
-/// `meta`: the replicas' applied indexes when the data files up to this number existed.
+/// `meta`: the replicas' applied indexes and the newest data file at a sequence number of RocksDB.
 #[must_use]
-pub fn file_ages(newest_file: u64) -> [u8; 9] {
+pub fn file_ages(sequence: u64) -> [u8; 9] {
     let mut key = [TAG_FILE_AGES; 9];
-    key[1..].copy_from_slice(&newest_file.to_be_bytes());
+    key[1..].copy_from_slice(&sequence.to_be_bytes());
     key
 }
 

@@ -96,6 +96,10 @@ impl ReadPoint {
         &self.database
     }
 
+    pub(super) fn snapshot(&self) -> &Snapshot<'_> {
+        &self.snapshot
+    }
+
     pub(super) fn sequence(&self) -> u64 {
         self.snapshot.sequence_number()
     }

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use kvcore::cluster::{ClusterState, Recovery};
 use kvcore::codec::DecodeError;
+use kvcore::rebuild::{Page, RowQuery};
 use kvcore::storage::{Progress, ReplicaRecord};
 use kvcore::{ClusterId, Generation, GroupId, Level, LogIndex, Revision};
 use librocksdb_sys as ffi;
@@ -31,6 +32,7 @@ use self::scan::{Event, Hole, scan};
 pub use self::shadow::with_original_paths;
 use self::shadow::{Shadow, Strictness, newest_manifest};
 use super::boot::parse_index;
+use super::damage::{Ages, ReadRowsError, RowReader};
 use super::error::{Damage, OpenError, StorageError, chain};
 use super::identity::{self, FORMAT_FILE, LOCK_FILE, STORE};
 use super::internals::{Files, TableItem};
@@ -254,6 +256,30 @@ impl StoppedStore {
         }
         rows.status().map_err(StorageError::engine("reading a partition"))?;
         Ok(ControlFlow::Continue(()))
+    }
+
+    /// Reads the first page of a range of a replica's rows, around any unreadable parts. No row may
+    /// have changed after `applied`.
+    pub fn readable_rows(
+        &self,
+        partition: PartitionId,
+        record: &ReplicaRecord,
+        applied: LogIndex,
+        query: &RowQuery,
+    ) -> Result<Page, ReadRowsError> {
+        let files = Files(&self.db);
+        let ages = Ages::load(files)?;
+        let reader = RowReader {
+            files,
+            snapshot: &self.db.snapshot(),
+            partition,
+            record,
+            applied,
+            ages: &ages,
+            may_need: &|file| file.family == Family::Data,
+            on_damage: &|_| {},
+        };
+        Ok(reader.read(query)?)
     }
 
     /// Visits the keys of a generation that are outside unreadable blocks. Their values may be

@@ -25,7 +25,7 @@ use placement::{PartitionBits, PartitionId};
 use raft::eraftpb::Entry;
 
 use super::handshakes::NodeMetadata;
-use super::rebuilds::Hole;
+use super::rebuilds::{FlushedRows, Hole};
 use super::rng::Rng;
 
 /// The on-disk metadata of one replica.
@@ -166,6 +166,8 @@ pub struct Disk {
     damaged: BTreeSet<(PartitionId, Generation)>,
     /// The generations that have one unreadable range.
     holes: BTreeMap<(PartitionId, Generation), Hole>,
+    /// The rows at the last flush. A later hole does not affect them.
+    flushed: BTreeMap<(PartitionId, Generation), FlushedRows>,
     /// The cache miss rate per thousand reads, and the generator that picks the misses.
     cache_misses: Option<(u64, RefCell<Rng>)>,
 }
@@ -252,11 +254,24 @@ impl Disk {
         let table = self.visible.replicas.get(&GroupId::of_partition(partition));
         let Some(table) = table.filter(|_| !self.is_damaged(partition)) else { return false };
 
-        let hole = Hole { range, since: table.progress.applied.index, rewritten: BTreeSet::new() };
-        self.holes.insert((partition, table.record.generation), hole);
+        let generation = (partition, table.record.generation);
+        let since = table.progress.applied.index;
+        let older = self.flushed.remove(&generation);
+        self.holes.insert(generation, Hole { range, since, rewritten: BTreeSet::new(), older });
         // The rows were flushed to a file.
         self.synced(self.written());
         true
+    }
+
+    /// Moves a partition's rows to files, so that later damage can spare them.
+    pub fn flush(&mut self, partition: PartitionId) {
+        let Some(table) = self.visible.replicas.get(&GroupId::of_partition(partition)) else {
+            return;
+        };
+        let generation = (partition, table.record.generation);
+        let applied = table.progress.applied.index;
+        self.flushed.insert(generation, FlushedRows { applied, rows: self.all_rows(partition) });
+        self.synced(self.written());
     }
 
     /// Returns the unreadable range of a partition's current generation.
@@ -266,7 +281,9 @@ impl Disk {
         let generation = (partition, table.record.generation);
         let since = table.progress.applied.index;
         match self.damaged.contains(&generation) {
-            true => Some(Hole { range: RowRange::ALL, since, rewritten: BTreeSet::new() }),
+            true => {
+                Some(Hole { range: RowRange::ALL, since, rewritten: BTreeSet::new(), older: None })
+            }
             false => self.holes.get(&generation).cloned(),
         }
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kvcore::configuration::Member;
 use kvcore::partition::RecordMap;
-use kvcore::rebuild::{Merge, Outcome, Page, RowKey, RowRange, Source, SourcePage, Task};
+use kvcore::rebuild::{Merge, Outcome, Page, RowKey, RowQuery, RowRange, Source, SourcePage, Task};
 use kvcore::{Event, Generation, GroupId, LogIndex};
 use placement::PartitionId;
 
@@ -23,6 +23,15 @@ pub struct Hole {
     pub since: LogIndex,
     /// The rows that were written later, and so are readable.
     pub rewritten: BTreeSet<RowKey>,
+    /// The rows in the older files, if the damaged file has only later writes.
+    pub older: Option<FlushedRows>,
+}
+
+/// A generation's rows as of an applied index.
+#[derive(Clone, Debug)]
+pub struct FlushedRows {
+    pub applied: LogIndex,
+    pub rows: BTreeMap<RowKey, Bytes>,
 }
 
 impl Hole {
@@ -40,26 +49,35 @@ pub struct Rebuild {
 
 impl Disk {
     /// Returns a partition's current rows, whether they are readable or not.
-    fn all_rows(&self, partition: PartitionId) -> BTreeMap<RowKey, Bytes> {
+    pub(super) fn all_rows(&self, partition: PartitionId) -> BTreeMap<RowKey, Bytes> {
         let RecordMap { records, system } =
             self.visible().current(partition).map(|(_, rows)| rows).unwrap_or_default();
         let records = records.into_iter().map(|(key, row)| (RowKey::new(false, &key), row));
         records.chain(system.into_iter().map(|(key, row)| (RowKey::new(true, &key), row))).collect()
     }
 
-    fn readable_rows(&self, partition: PartitionId, range: &RowRange) -> Option<SourcePage> {
+    fn readable_rows(&self, partition: PartitionId, query: &RowQuery) -> Option<SourcePage> {
+        let range = &query.range;
         let table = self.visible().replicas.get(&GroupId::of_partition(partition))?;
         let replica = table.record.replica;
         let member = Member { replica, node: table.record.configuration.node_of(replica)? };
         let applied = table.progress.applied.index;
 
-        let all = self.all_rows(partition);
+        let mut all = self.all_rows(partition);
+        let mut hole = self.hole(partition).filter(|hole| hole.range.to > range.from);
+        let older = hole.as_ref().and_then(|hole| hole.older.clone());
+        let suffices =
+            |older: &FlushedRows| query.unchanged_since.is_some_and(|since| since <= older.applied);
+        if let Some(older) = older.filter(suffices) {
+            all = older.rows;
+            hole = None;
+        }
+
         let mut later = all.range(range.from.clone()..).map(|(key, _)| key);
         let mut to = later.nth(PAGE_ROWS).unwrap_or(&range.to).min(&range.to).clone();
         let mut listed: BTreeSet<&RowKey> = all.keys().collect();
         let mut unchanged_since = None;
 
-        let hole = self.hole(partition).filter(|hole| hole.range.to > range.from);
         match &hole {
             Some(hole) if hole.range.from > range.from => to = to.min(hole.range.from.clone()),
             Some(hole) => {
@@ -144,27 +162,37 @@ impl World {
     /// Returns `None` if the page needs a source that is unreachable.
     fn add_page(&mut self, number: usize, rebuild: &mut Rebuild, from: RowKey) -> Option<()> {
         let Task { partition, basis, .. } = rebuild.merge.task().clone();
-        let mut range = RowRange { from, to: RowKey::END };
         let own = match basis.own {
-            Some(_) => self.nodes[number].disk.readable_rows(partition, &range)?.page,
+            Some(_) => {
+                self.nodes[number].disk.readable_rows(partition, &RowQuery::starting_at(from))?.page
+            }
             None => Page::unknown(basis.index),
         };
-        range.to = own.to.clone();
 
-        let sources = basis.sources.iter().filter(|_| !own.is_complete());
-        let reachable: Vec<_> = sources.map(|it| self.reachable(number, it.member.node)).collect();
-        let disks = reachable.iter().flatten().map(|source| &self.nodes[*source].disk);
-        let others: Vec<_> =
-            disks.filter_map(|disk| disk.readable_rows(partition, &range)).collect();
+        let mut overlay = rebuild.merge.overlay(own);
+        let mut has_silent_source = false;
+        while let Some((source, query)) = overlay.next_query() {
+            let reached = match basis.own == Some(source) {
+                true => Some(number),
+                false => self.reachable(number, source.member.node),
+            };
+            has_silent_source |= reached.is_none();
+            let Some(disk) = reached.map(|source| &self.nodes[source].disk) else { continue };
+            let Some(page) = disk.readable_rows(partition, &query) else { continue };
 
-        let filler = others.iter().find(|other| rebuild.merge.fills(&own, other));
-        if filler.is_none() && reachable.contains(&None) {
+            let is_older = page.applied < basis.index;
+            let is_damaged =
+                disk.hole(partition).is_some_and(|it| it.range.contains(&query.range.from));
+            if overlay.add(page) && overlay.is_complete() {
+                self.counters.pages_from_older_replicas += u64::from(is_older);
+                self.counters.pages_from_older_files += u64::from(is_damaged);
+            }
+        }
+        if has_silent_source && !overlay.is_complete() {
             return None;
         }
-        self.counters.pages_from_older_replicas +=
-            u64::from(filler.is_some_and(|it| it.applied < basis.index));
 
-        for (key, row) in rebuild.merge.add(own, others) {
+        for (key, row) in rebuild.merge.add(overlay) {
             let RecordMap { records, system } = &mut rebuild.rows;
             let rows = if key.is_system() { system } else { records };
             rows.insert(Bytes::copy_from_slice(key.key()), row);

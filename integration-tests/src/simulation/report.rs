@@ -228,6 +228,8 @@ counters! {
     rebuilds,
     /// Pages that a rebuild took from a replica with a lower applied index.
     pages_from_older_replicas,
+    /// Pages that a rebuild took from the files below a damaged one.
+    pages_from_older_files,
     /// Replicas that the nemesis damaged.
     replicas_damaged,
     /// Alarms raised by a replica that read its damaged data.

@@ -55,22 +55,28 @@ fn files(cluster: &Cluster, node: usize, part: &str) -> anyhow::Result<Vec<PathB
     Ok(files)
 }
 
-fn newest(cluster: &Cluster, node: usize, part: &str) -> anyhow::Result<PathBuf> {
+pub fn newest(cluster: &Cluster, node: usize, part: &str) -> anyhow::Result<PathBuf> {
     files(cluster, node, part)?.pop().with_context(|| format!("no file is named {part}"))
 }
 
-/// Returns a node's largest table file of a column family.
-pub fn table_of(cluster: &Cluster, node: usize, family: &str) -> anyhow::Result<PathBuf> {
+/// Returns a node's table files of a column family, oldest first.
+pub fn tables_of(cluster: &Cluster, node: usize, family: &str) -> anyhow::Result<Vec<PathBuf>> {
     // The file's properties have the family's name.
     let mark = format!("name{family}");
     let mut tables = Vec::new();
     for path in files(cluster, node, ".sst")? {
-        let bytes = fs::read(&path)?;
-        if bytes.windows(mark.len()).any(|window| window == mark.as_bytes()) {
-            tables.push((bytes.len(), path));
+        if fs::read(&path)?.windows(mark.len()).any(|window| window == mark.as_bytes()) {
+            tables.push(path);
         }
     }
-    Ok(tables.into_iter().max().with_context(|| format!("no table file of {family}"))?.1)
+    Ok(tables)
+}
+
+/// Returns a node's largest table file of a column family.
+pub fn table_of(cluster: &Cluster, node: usize, family: &str) -> anyhow::Result<PathBuf> {
+    let tables = tables_of(cluster, node, family)?.into_iter();
+    let largest = tables.max_by_key(|path| path.metadata().map_or(0, |it| it.len()));
+    largest.with_context(|| format!("no table file of {family}"))
 }
 
 pub fn flip(path: &Path, percent: usize) -> anyhow::Result<()> {

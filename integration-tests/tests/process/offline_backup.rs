@@ -61,7 +61,7 @@ async fn check_restores(
     cluster.finish()
 }
 
-fn directories(cluster: &Cluster) -> Vec<PathBuf> {
+pub fn directories(cluster: &Cluster) -> Vec<PathBuf> {
     cluster.nodes().iter().map(|node| node.data_dir.clone()).collect()
 }
 

@@ -1,13 +1,16 @@
 //! Damaged table files on every replica of a partition.
 
+use std::fs;
+
 use anyhow::ensure;
 use integration_tests::caller::Caller;
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::ledger::Ledger;
 use integration_tests::plans::{PLAN_DEADLINE, wait_check};
 
-use crate::damaged_disks::{fill, flip, start, stop, table_of, wait_logged};
+use crate::damaged_disks::{fill, flip, newest, start, stop, table_of, tables_of, wait_logged};
 use crate::mistakes::operator::{eventually, expect, run_on};
+use crate::offline_backup::{backup, directories, restored};
 
 /// Returns a cluster whose one partition is in a table file of many blocks on each node.
 async fn filled(arguments: &[&str]) -> anyhow::Result<(Cluster, Ledger)> {
@@ -46,6 +49,63 @@ async fn a_bad_block_at_different_keys_on_each_replica_loses_nothing() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_that_lose_different_level_0_files_lose_nothing() -> anyhow::Result<()> {
+    let cluster = start(&[], 1).await?;
+    let ledger = Ledger::default();
+    // Each restart flushes one file.
+    for round in ["a", "b"] {
+        for prefix in ["first", "last"] {
+            fill(&cluster, &ledger, &format!("{prefix}-{round}")).await?;
+        }
+        wait_check(&cluster, PLAN_DEADLINE).await?;
+        for node in 0..3 {
+            stop(&cluster, node).await?;
+        }
+        (0..3).try_for_each(|node| cluster.node(node).start())?;
+        cluster.wait_ready().await?;
+    }
+
+    for (node, lost) in [0, 1, 1].into_iter().enumerate() {
+        stop(&cluster, node).await?;
+        let tables = tables_of(&cluster, node, "data")?;
+        ensure!(tables.len() == 2, "{tables:?}");
+        match node {
+            0 => fs::remove_file(&tables[lost])?,
+            _ => fs::File::options().write(true).open(&tables[lost])?.set_len(5000)?,
+        }
+    }
+
+    let copy = restored(&backup(&directories(&cluster), &[])?).await?;
+    ledger.check_copy(&copy.addresses(), 0).await?;
+    copy.finish()?;
+
+    (0..3).try_for_each(|node| cluster.node(node).start())?;
+    eventually(&cluster, "scrub", 0, "identical").await?;
+    ledger.check_everywhere(&cluster).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_names_an_old_store_that_may_have_the_unreadable_keys() -> anyhow::Result<()> {
+    let (cluster, ledger) = filled(&["--rejoin"]).await?;
+    fill(&cluster, &ledger, "e").await?;
+    for node in [0, 1] {
+        stop(&cluster, node).await?;
+        flip(&table_of(&cluster, node, "data")?, 45)?;
+        cluster.restart(node).await?;
+    }
+
+    // The other nodes have not found their damage yet.
+    stop(&cluster, 2).await?;
+    flip(&newest(&cluster, 2, ".log")?, 50)?;
+    cluster.node(2).start()?;
+
+    let status = eventually(&cluster, "status", 0, "may have them").await?;
+    ensure!(status.contains("run `kvnode backup`"), "{status}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_needs_a_snapshot_supplies_a_block_while_the_third_is_down()
 -> anyhow::Result<()> {
     let retention = ["--log-retain-bytes-max", "1MiB"];
@@ -77,7 +137,7 @@ async fn a_node_that_needs_a_snapshot_supplies_a_block_while_the_third_is_down()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_can_be_given_up_after_a_lost_node_was_replaced() -> anyhow::Result<()> {
+async fn keys_can_be_discarded_after_a_lost_node_was_replaced() -> anyhow::Result<()> {
     let (mut cluster, _) = filled(&[]).await?;
     damage(&cluster, [45; 3]).await?;
     cluster.node(2).kill()?;
@@ -100,7 +160,7 @@ async fn keys_can_be_given_up_after_a_lost_node_was_replaced() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sole_replica_serves_its_other_keys_until_the_unreadable_ones_are_given_up()
+async fn a_sole_replica_serves_its_other_keys_until_the_unreadable_ones_are_discarded()
 -> anyhow::Result<()> {
     let options = ClusterOptions { nodes: 1, zones: 1, partitions: 1, ..ClusterOptions::default() };
     let cluster = Cluster::start(options).await?;

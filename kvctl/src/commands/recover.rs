@@ -56,12 +56,15 @@ pub async fn run(globals: &Globals, Args { yes, restart_empty }: Args) -> Result
 fn nothing_lost(past: &[PastRecovery]) -> String {
     let mut text = "nothing to recover: every Raft group has a majority\n".to_owned();
     for PastRecovery { at, gone: lost_nodes, membership, partitions } in past {
-        let membership = if membership.is_some() { " and the membership service" } else { "" };
-        text.push_str(&format!(
-            "{}: {partitions} partitions{membership} were recovered without {}\n",
-            output::utc(*at),
-            lost_nodes.join(", ")
-        ));
+        let nodes = lost_nodes.join(", ");
+        let event = match (partitions, membership) {
+            (0, None) => format!("evicted {nodes}"),
+            (_, None) => format!("{partitions} partitions were recovered without {nodes}"),
+            (_, Some(_)) => format!(
+                "{partitions} partitions and the membership service were recovered without {nodes}"
+            ),
+        };
+        text.push_str(&format!("{}: {event}\n", output::utc(*at)));
     }
     text
 }

@@ -324,7 +324,9 @@ pub fn has_alarm(status: &ClusterStatus, node: &NodeName, kind: AlarmKind) -> bo
 pub fn catching_up(status: &ClusterStatus) -> String {
     let behind = status.availability.nodes_behind.iter();
     let state = |name| {
-        if has_alarm(status, name, AlarmKind::NodeStalled) { "stalled" } else { "catching up" }
+        let states = [(AlarmKind::NodeStalled, "stalled"), (AlarmKind::UnreadableData, "damaged")];
+        let alarmed = states.into_iter().find(|(kind, _)| has_alarm(status, name, *kind));
+        alarmed.map_or("catching up", |(_, state)| state)
     };
     let parts: Vec<_> =
         behind.map(|(name, count)| format!("{name} is {} on {count}", state(name))).collect();

@@ -67,6 +67,10 @@ impl SetAsideKeeper {
             Err(obstacle) if obstacle.is_permanent() => Some(format!(
                 "{path} is kept, because {obstacle}: run `kvnode backup --partial` on it, or delete it"
             )),
+            Err(obstacle @ DiscardObstacle::UnreadableKeys(_)) => Some(format!(
+                "{obstacle}, but {path} may have them: run `kvnode backup` on that store and on copies \
+                 of the other nodes' data directories"
+            )),
             Err(_) => {
                 let own = self.reporter.own().await;
                 let missing = bytes.saturating_sub(own.data_bytes);

@@ -1,4 +1,4 @@
-//! Lists the keys that no running replica can read, and gives them up at an operator's command.
+//! Lists the keys that no running replica can read, and discards them at an operator's command.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -33,7 +33,7 @@ pub async fn list(
     Ok(UnreadableData::new(stuck.map(describe).collect()))
 }
 
-/// Makes a partition's most advanced replica give up its unreadable ranges, and returns them. That
+/// Makes a partition's most advanced replica discard its unreadable ranges, and returns them. That
 /// replica checks again that no other replica could still supply them.
 ///
 /// # Errors

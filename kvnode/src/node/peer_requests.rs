@@ -127,7 +127,7 @@ impl Node {
         result.map_err(|_| RequestError::OutcomeUnknown)
     }
 
-    /// Makes a node give up the rows of a partition that no replica can read.
+    /// Makes a node discard the rows of a partition that no replica can read.
     pub(crate) async fn discard_unreadable(
         &self,
         node: NodeId,

@@ -268,10 +268,10 @@ impl PeerService for PeerHandler {
             PeerRequest::SupportedLevel => {
                 responder.respond(PeerResponse::SupportedLevel(Level::NEWEST.get()));
             }
-            PeerRequest::ReadRows { partition, range } => {
+            PeerRequest::ReadRows { partition, query } => {
                 let database = self.router.store().database.clone();
                 tokio::spawn(
-                    self.snapshots.clone().serve_rows(database, partition, range, responder),
+                    self.snapshots.clone().serve_rows(database, partition, query, responder),
                 );
             }
             PeerRequest::DiscardUnreadable(discard) => {

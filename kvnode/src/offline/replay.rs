@@ -7,13 +7,15 @@ use std::ops::ControlFlow;
 
 use backup_format::{Content, Item};
 use bytes::Bytes;
+use kvcore::configuration::Member;
 use kvcore::partition::transaction::{Intent, TransactionId};
 use kvcore::partition::{
     self, Command, EntryPayload, PartitionState, Record, RecordHead, Records, RowKind,
 };
+use kvcore::rebuild::{Basis, Overlay, Page, RowKey, RowQuery, RowRange, Source, SourcePage};
 use kvcore::storage::ReplicaRecord;
 use kvcore::{LogIndex, LogPosition, Term, codec};
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 use raft::eraftpb::{Entry, EntryType};
 use serde::de::DeserializeOwned;
 use storage::{LaterRow, RowsState, StoppedStore};
@@ -138,75 +140,109 @@ impl<'a> Replay<'a> {
     ) -> io::Result<Result<(), String>> {
         self.changed_items(&mut emit)?;
 
-        // The sources take turns, until none of them gets any further.
-        let mut after = Vec::new();
-        let mut failures = 0;
-        for source in [self].into_iter().chain(&self.spares).cycle() {
-            let Err(unreadable) = self.items_from(source, &after, &mut emit)? else { break };
-            if unreadable.after != after {
-                failures = 0;
+        let Err(Unreadable { after, reason }) = self.scan_items(&mut emit)? else {
+            return Ok(Ok(()));
+        };
+        let failure = |after: &[u8]| Ok(Err(format!("{}: {reason}", describe_position(after))));
+        if self.spares.is_empty() {
+            return failure(&after);
+        }
+
+        let mut last = after;
+        let mut from = RowKey::new(false, &[&last[..], &[0]].concat());
+        while !from.is_system() {
+            let Some(page) = self.combined_page(from).filter(Page::is_complete) else {
+                return failure(&last);
+            };
+            for (key, row) in page.rows {
+                match row.map_or(Ok(None), |row| self.stored_item(key.key(), row)) {
+                    Ok(item) => item.map_or(Ok(()), &mut emit)?,
+                    Err(_) => return failure(&last),
+                }
+                key.key().clone_into(&mut last);
             }
-            failures += 1;
-            after = unreadable.after;
-            if failures > self.spares.len() {
-                return Ok(Err(format!("{}: {}", describe_position(&after), unreadable.reason)));
-            }
+            from = page.to;
         }
         Ok(Ok(()))
     }
 
-    /// Emits the records of `source` after the key `after`, as far as they can be read. Skips the
-    /// keys that this replay has changed.
-    fn items_from(
+    /// Emits the stored records, as far as they can be read. Skips the keys that the log has changed.
+    fn scan_items(
         &self,
-        source: &Self,
-        after: &[u8],
         emit: &mut impl FnMut(Item) -> io::Result<()>,
     ) -> io::Result<Result<(), Unreadable>> {
-        let from = [after, &[0]].concat();
-        let mut last = after.to_vec();
-        let generation = source.record.generation;
-        let read = source.store.rows(self.partition, generation, &from, |key, row| {
-            let item = match source.records.contains_key(key) {
-                true => Ok(None),
-                false => self.stored_item(key, Bytes::copy_from_slice(row)),
-            };
+        let mut after = Vec::new();
+        let read = self.store.rows(self.partition, self.record.generation, &[], |key, row| {
+            let item = self.stored_item(key, Bytes::copy_from_slice(row));
             match item.map(|item| item.map(&mut *emit)) {
-                Ok(None | Some(Ok(()))) => key.clone_into(&mut last),
+                Ok(None | Some(Ok(()))) => key.clone_into(&mut after),
                 Ok(Some(Err(error))) => return ControlFlow::Break(Err(error)),
                 Err(reason) => return ControlFlow::Break(Ok(reason)),
             }
             ControlFlow::Continue(())
         });
-        let reason = match read {
-            Ok(ControlFlow::Continue(())) => None,
-            Ok(ControlFlow::Break(reason)) => Some(reason?),
-            Err(error) => Some(source.store.describe(&error)),
-        };
 
-        let changed = source.records.range(Bytes::from(from)..);
-        for (key, row) in changed.take_while(|(key, _)| reason.is_none() || key[..] <= last[..]) {
-            let Some(row) = row.clone() else { continue };
-            let item = self.stored_item(key, row).map_err(io::Error::other)?;
-            item.map_or(Ok(()), &mut *emit)?;
+        let reason = match read {
+            Ok(ControlFlow::Continue(())) => return Ok(Ok(())),
+            Ok(ControlFlow::Break(reason)) => reason?,
+            Err(error) => self.store.describe(&error),
+        };
+        Ok(Err(Unreadable { after, reason }))
+    }
+
+    /// Combines the records of this replay and its spares that start at `from`, as a rebuild does.
+    /// Returns `None` if the store cannot even list them.
+    fn combined_page(&self, from: RowKey) -> Option<Page> {
+        let own = self.page(&RowQuery::starting_at(from.clone()))?;
+        let sources = self.spares.iter().map(Self::source).collect();
+        let basis = Basis { index: own.applied, state: self.state, own: Some(own.source), sources };
+
+        let mut overlay = Overlay::new(&basis, from, own.page);
+        while let Some((source, query)) = overlay.next_query() {
+            // Two directories can be copies of one replica.
+            let replays = [self].into_iter().chain(&self.spares).filter(|it| it.source() == source);
+            for page in replays.filter_map(|replay| replay.page(&query)) {
+                overlay.add(page);
+            }
         }
-        Ok(reason.map_or(Ok(()), |reason| Err(Unreadable { after: last, reason })))
+        Some(overlay.into_page())
+    }
+
+    /// Reads a page of the stored records, and applies the log's changes to it.
+    fn page(&self, query: &RowQuery) -> Option<SourcePage> {
+        let applied = self.last.index;
+        let mut page =
+            self.store.readable_rows(self.partition, self.record, applied, query).ok()?;
+
+        let from = Bytes::copy_from_slice(query.range.from.key());
+        let changed =
+            self.records.range(from..).map(|(key, row)| (RowKey::new(false, key), row.clone()));
+        let to = page.to.clone();
+        page.rows.extend(changed.take_while(|(key, _)| *key < to));
+        Some(SourcePage { source: self.source(), applied, page })
+    }
+
+    fn source(&self) -> Source {
+        let ReplicaRecord { replica, generation, configuration, .. } = self.record;
+        let node = configuration.node_of(*replica).unwrap_or(NodeId::from_u128(0));
+        Source { member: Member { replica: *replica, node }, generation: *generation }
     }
 
     /// Calls `emit` for every readable live record, with one lookup per key, and warns about the
     /// skipped keys.
     pub fn salvage(&self, mut emit: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
         self.changed_items(&mut emit)?;
+        if !self.spares.is_empty() {
+            return self.salvage_combined(emit);
+        }
+
         let partition = self.partition;
         let generation = self.record.generation;
         let before_damage = self.store.keys(partition, generation, |key| {
             let row = self.row(RowKind::Record, key).ok().flatten();
             let item = row.and_then(|row| self.stored_item(key, row).ok());
             if item.is_none() && !self.records.contains_key(key) {
-                warn(&format!(
-                    "the key \"{}\" is missing: its value is damaged",
-                    key.escape_ascii()
-                ));
+                warn_of_damaged_value(key);
             }
             item.flatten().map_or(Ok(()), &mut emit)
         })?;
@@ -215,6 +251,35 @@ impl<'a> Replay<'a> {
                 "some keys of partition {partition} are missing {}",
                 describe_position(&last)
             ));
+        }
+        Ok(())
+    }
+
+    /// Calls `emit` for every stored record whose current value this replay or a spare knows.
+    fn salvage_combined(&self, mut emit: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
+        let mut missing: Vec<RowRange> = Vec::new();
+        let mut from = RowKey::START;
+        while !from.is_system() {
+            let page =
+                self.combined_page(from.clone()).unwrap_or_else(|| Page::unknown(self.last.index));
+            let to = page.to.clone().min(RowKey::FIRST_SYSTEM);
+            match missing.last_mut() {
+                _ if page.is_complete() => {}
+                Some(last) if last.to == from => last.to = to.clone(),
+                Some(_) | None => missing.push(RowRange { from, to: to.clone() }),
+            }
+
+            for (key, row) in page.rows {
+                match row.map_or(Ok(None), |row| self.stored_item(key.key(), row)) {
+                    Ok(item) => item.map_or(Ok(()), &mut emit)?,
+                    Err(_) => warn_of_damaged_value(key.key()),
+                }
+            }
+            from = to;
+        }
+
+        for range in missing {
+            warn(&format!("some keys of partition {} are missing: {range}", self.partition));
         }
         Ok(())
     }
@@ -299,6 +364,10 @@ impl<'a> Replay<'a> {
             spare.ok_or_else(|| self.store.describe(&error))
         })
     }
+}
+
+fn warn_of_damaged_value(key: &[u8]) {
+    warn(&format!("the key \"{}\" is missing: its value is damaged", key.escape_ascii()));
 }
 
 /// Describes where reading stopped, given the last key that was read. Keys are never empty, so an

@@ -13,7 +13,7 @@ use kvcore::identity::Fence;
 use kvcore::log_summary::Anchor;
 use kvcore::partition::transaction::{CutId, Holder, TransactionId};
 use kvcore::partition::{Command, Prefixes, WriteOutcome};
-use kvcore::rebuild::{Discard, RowRange, SourcePage};
+use kvcore::rebuild::{Discard, RowQuery, SourcePage};
 use kvcore::report::NodeReport;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Overload, Rejection, Revision, SnapshotId};
@@ -190,7 +190,7 @@ pub enum PeerRequest {
     /// An operator's query. Since feature level 17.
     Diagnose(DiagnosticQuery),
     /// Return the first page of these rows that the receiver's replica can read. Since feature level 18.
-    ReadRows { partition: PartitionId, range: RowRange },
+    ReadRows { partition: PartitionId, query: RowQuery },
     /// Give up the rows of the receiver's replica that no replica can read. Since feature level 18.
     DiscardUnreadable(Discard),
 }
@@ -316,7 +316,7 @@ impl PeerRequest {
                 Self::Transact { partition: _, transaction } => transaction.size(),
                 Self::ReadPart { partition: _, key, read } => key.len() + read.size(),
                 Self::Diagnose(query) => query.size(),
-                Self::ReadRows { partition: _, range } => {
+                Self::ReadRows { partition: _, query: RowQuery { range, .. } } => {
                     range.from.key().len() + range.to.key().len()
                 }
                 Self::WaitForLock { partition: _, wait } => wait.key.len(),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvcore::rebuild::{Merge, Outcome, Page, RowKey, RowRange, Source, SourcePage, Task};
+use kvcore::rebuild::{Merge, Outcome, Overlay, Page, RowKey, RowQuery, Source, SourcePage, Task};
 use kvcore::{Event, GroupId};
 use metrics::counter;
 use storage::snapshot::RebuildWriter;
@@ -82,11 +82,12 @@ impl Rebuilds {
         let mut merge = Merge::new(task);
         let mut output = None;
         while let Some(from) = merge.position().cloned() {
-            let own = self.own_page(merge.task(), &from).await?;
-            let others = self.other_pages(&merge, &own, from).await?;
-            let bytes = own.bytes() + others.iter().map(|it| it.page.bytes()).sum::<usize>();
+            let own = self.own_page(merge.task(), from).await?;
+            let mut bytes = own.bytes();
+            let mut overlay = merge.overlay(own);
+            bytes += self.complete(merge.task(), &mut overlay).await?;
 
-            let rows = merge.add(own, others);
+            let rows = merge.add(overlay);
             if !rows.is_empty() {
                 output = Some(self.write(output, merge.task(), rows).await?);
             }
@@ -103,20 +104,24 @@ impl Rebuilds {
         Ok(outcome)
     }
 
-    async fn own_page(&self, task: &Task, from: &RowKey) -> Result<Page, RebuildError> {
+    async fn own_page(&self, task: &Task, from: RowKey) -> Result<Page, RebuildError> {
         let Some(own) = task.basis.own else { return Ok(Page::unknown(task.basis.index)) };
-        let partition = task.partition;
+        let read = self.read_locally(task, RowQuery::starting_at(from)).await?;
+        match (read.source, read.applied) == (own, task.basis.index) {
+            true => Ok(read.page),
+            false => Err(RebuildError::Changed),
+        }
+    }
 
+    async fn read_locally(&self, task: &Task, query: RowQuery) -> Result<SourcePage, RebuildError> {
+        let partition = task.partition;
         let mut attempts = 1;
         loop {
             let database = self.parts.database.clone();
-            let range = RowRange { from: from.clone(), to: RowKey::END };
-            let read = self.parts.threads.run(move || database.readable_rows(partition, &range));
+            let query = query.clone();
+            let read = self.parts.threads.run(move || database.readable_rows(partition, &query));
             match read.await.map_err(ReceiveError::from)? {
-                Ok(read) if (read.source, read.applied) == (own, task.basis.index) => {
-                    return Ok(read.page);
-                }
-                Ok(_) => return Err(RebuildError::Changed),
+                Ok(read) => return Ok(read),
                 Err(ReadRowsError::Engine(_)) if attempts < ATTEMPTS_MAX => attempts += 1,
                 Err(error) => return Err(error.into()),
             }
@@ -124,25 +129,26 @@ impl Rebuilds {
         }
     }
 
-    /// Fetches the range of an incomplete page from the sources, until one of them fills it.
-    async fn other_pages(
-        &self,
-        merge: &Merge,
-        own: &Page,
-        from: RowKey,
-    ) -> Result<Vec<SourcePage>, RebuildError> {
-        let range = RowRange { from, to: own.to.clone() };
-        let mut pages = Vec::new();
+    /// Queries the sources until the page is complete, or none can add to it. Returns the bytes read.
+    async fn complete(&self, task: &Task, overlay: &mut Overlay) -> Result<usize, RebuildError> {
+        let mut bytes = 0;
         let mut failure = None;
-        for source in merge.task().basis.sources.iter().filter(|_| !own.is_complete()) {
-            match self.fetch(merge.task(), source, &range).await {
-                Ok(Some(page)) if merge.fills(own, &page) => return Ok(vec![page]),
-                Ok(page) => pages.extend(page),
+        while let Some((source, query)) = overlay.next_query() {
+            let read = match task.basis.own == Some(source) {
+                true => self.read_locally(task, query).await.map(Some),
+                false => self.fetch(task, &source, &query).await,
+            };
+            match read {
+                Ok(Some(read)) => {
+                    bytes += read.page.bytes();
+                    overlay.add(read);
+                }
+                Ok(None) => {}
                 Err(error) => failure = Some(error),
             }
         }
         // A source that has failed may still have the rows.
-        failure.map_or(Ok(pages), Err)
+        failure.filter(|_| !overlay.is_complete()).map_or(Ok(bytes), Err)
     }
 
     /// Returns `None` if the source has no rows that can be trusted.
@@ -150,11 +156,11 @@ impl Rebuilds {
         &self,
         task: &Task,
         source: &Source,
-        range: &RowRange,
+        query: &RowQuery,
     ) -> Result<Option<SourcePage>, RebuildError> {
         let node = source.member.node;
         for _ in 0..ATTEMPTS_MAX {
-            let request = PeerRequest::ReadRows { partition: task.partition, range: range.clone() };
+            let request = PeerRequest::ReadRows { partition: task.partition, query: query.clone() };
             let call = self.parts.peers.call_in_bulk(node, request, Instant::now() + PAGE_TIMEOUT);
             if let Ok(PeerResponse::Rows(read)) = call.await {
                 let bytes = read.as_ref().map_or(0, |read| read.page.bytes());

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::cluster::TransferLimits;
-use kvcore::rebuild::RowRange;
+use kvcore::rebuild::RowQuery;
 use kvcore::{Event, GroupId, Rejection, SnapshotId};
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
@@ -181,11 +181,11 @@ impl SnapshotSource {
         self,
         database: Database,
         partition: PartitionId,
-        range: RowRange,
+        query: RowQuery,
         responder: Responder,
     ) {
         let mut reserved = self.memory.reserve_in_order(TYPICAL_CHUNK_BYTES).await;
-        match self.threads.run(move || database.readable_rows(partition, &range)).await {
+        match self.threads.run(move || database.readable_rows(partition, &query)).await {
             Ok(Ok(read)) => {
                 let sent = read.page.bytes();
                 reserved.cover(sent);

@@ -78,6 +78,7 @@ pub fn next_step(
     let enable_writes =
         |_| "the cluster is read-only: `kvctl read-only off` enables writes".to_owned();
 
+    let kept_store = alarm(AlarmKind::DamagedStoreKept.code());
     let outpaced = alarm(AlarmKind::ReplicaOutpaced.code());
 
     alarm(AlarmKind::DataLeftOut.code())
@@ -85,7 +86,7 @@ pub fn next_step(
         .or_else(|| super::warnings::old_releases(view, reports))
         .or_else(|| confirm_logs(view, nodes, availability, reports))
         .or_else(|| restart(view, nodes, availability, reports))
-        .or_else(|| give_up_unreadable(view, reports))
+        .or_else(|| discard_unreadable(view, reports, kept_store))
         .or_else(|| availability.without_majority.iter().any(is_lost).then(lost))
         .or_else(|| nodes.iter().find_map(|node| join_again(view, node.id)))
         .or_else(|| fix_network(view, reports))
@@ -316,8 +317,13 @@ fn unreadable_partitions(view: &View, reports: &Reports) -> u32 {
     Survey { state: &view.state, reports, is_live }.partitions().unreadable
 }
 
-/// Advice if no running replica of a partition can read some of its keys.
-fn give_up_unreadable(view: &View, reports: &Reports) -> Option<String> {
+/// Advice if no running replica of a partition can read some of its keys. `kept_store` is the alarm of a
+/// node that still has its corrupt store.
+fn discard_unreadable(
+    view: &View,
+    reports: &Reports,
+    kept_store: Option<String>,
+) -> Option<String> {
     let (partition, (_, raft)) = stuck_partitions(reports).pop_first()?;
     let awaited = absent_holders(&view.state, reports, (partition, raft)).awaited;
     if !awaited.is_empty() {
@@ -327,10 +333,14 @@ fn give_up_unreadable(view: &View, reports: &Reports) -> Option<String> {
         ));
     }
 
-    Some(format!(
-        "no replica can read some keys of partition {partition}: copy the data directories, run `kvctl \
-         scrub --discard-unreadable {partition}`, then restore the lost keys with `kvctl undo`"
-    ))
+    let command = format!("`kvctl scrub --discard-unreadable {partition}`");
+    Some(match kept_store {
+        Some(alarm) => format!("{alarm}. Then run {command}, and `kvctl undo` with that backup"),
+        None => format!(
+            "no replica can read some keys of partition {partition}: copy the data directories, run \
+             {command}, then restore the lost keys with `kvctl undo`"
+        ),
+    })
 }
 
 /// Advice if a node cannot vote, because its log may be incomplete and other voters are down.

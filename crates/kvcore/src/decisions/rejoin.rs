@@ -12,6 +12,7 @@ use thiserror::Error;
 
 use super::eviction::{Attempt, can_rebuild, repair_changes};
 use super::survey::Survey;
+use super::unreadable::stuck_partitions;
 use crate::cluster::{ClusterState, Recovery};
 use crate::ids::ReplicaId;
 use crate::level::Level;
@@ -179,6 +180,9 @@ pub fn check_deletion(
     if is_left_out(state, former) {
         return Err(DiscardObstacle::Recovered);
     }
+    if let Some((partition, _)) = stuck_partitions(reports).pop_first() {
+        return Err(DiscardObstacle::UnreadableKeys(partition));
+    }
     check_replaced(state, former, state.ring.partition_bits().partitions(), reports)
 }
 
@@ -193,6 +197,8 @@ pub enum DiscardObstacle {
     Unverified(PartitionId),
     #[error("not all replicas of partition {0} are healthy")]
     Unhealthy(PartitionId),
+    #[error("no running replica can read some keys of partition {0}")]
+    UnreadableKeys(PartitionId),
     #[error("it may have writes that a recovery has lost")]
     Recovered,
     #[error("its replica of partition {0} may have writes that the cluster lacks")]
@@ -205,9 +211,11 @@ impl DiscardObstacle {
     pub fn is_permanent(self) -> bool {
         match self {
             Self::Recovered | Self::OtherHistory(_) => true,
-            Self::LevelTooLow | Self::StillMember | Self::Unverified(_) | Self::Unhealthy(_) => {
-                false
-            }
+            Self::LevelTooLow
+            | Self::StillMember
+            | Self::Unverified(_)
+            | Self::Unhealthy(_)
+            | Self::UnreadableKeys(_) => false,
         }
     }
 }

@@ -1,11 +1,9 @@
 //! Combines the pages of several replicas into the rows of one generation.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use placement::NodeId;
 
-use super::{Outcome, Page, Rebuilt, RowKey, RowRange, SourcePage, Task};
+use super::{Outcome, Overlay, Page, Rebuilt, RowKey, RowRange, Task};
 use crate::partition::Recount;
 
 /// The last listed range is widened to cover any further ones.
@@ -13,9 +11,8 @@ const RANGES_MAX: usize = 8;
 
 /// One pass over a partition's rows.
 ///
-/// For each [`Merge::position`], the driver reads the local page. If that is incomplete, the driver
-/// requests the same range from the sources, until one [fills](Merge::fills) it. It stores the rows
-/// that [`Merge::add`] returns.
+/// For each [`Merge::position`], the driver reads the local page, and completes its
+/// [overlay](Merge::overlay) from the sources. It stores the rows that [`Merge::add`] returns.
 #[derive(Debug)]
 pub struct Merge {
     task: Task,
@@ -62,22 +59,16 @@ impl Merge {
         Some(&self.position).filter(|position| **position < RowKey::END)
     }
 
-    /// Returns whether a source's page has all rows that the local page lacks, as far as it extends.
+    /// Takes the local page at the position.
     #[must_use]
-    pub fn fills(&self, own: &Page, other: &SourcePage) -> bool {
-        self.is_usable(own, other) && other.page.is_complete()
+    pub fn overlay(&self, own: Page) -> Overlay {
+        Overlay::new(&self.task.basis, self.position.clone(), own)
     }
 
-    fn is_usable(&self, own: &Page, other: &SourcePage) -> bool {
-        let basis = &self.task.basis;
-        own.unchanged_since.is_some_and(|since| (since..=basis.index).contains(&other.applied))
-            && basis.sources.contains(&other.source)
-            && other.page.to > self.position
-    }
-
-    /// Takes the pages that start at the position. Returns the rows to store, in order.
-    pub fn add(&mut self, own: Page, others: Vec<SourcePage>) -> Vec<(RowKey, Bytes)> {
-        let page = self.combine(own, others);
+    /// Advances past a page. Returns the rows to store, in order.
+    pub fn add(&mut self, overlay: Overlay) -> Vec<(RowKey, Bytes)> {
+        self.copied_from = self.copied_from.or(overlay.copied_from());
+        let page = overlay.into_page();
         let range = RowRange { from: self.position.clone(), to: page.to.clone() };
         self.position = page.to.clone();
 
@@ -93,13 +84,13 @@ impl Merge {
                 self.unreadable.clone_from(&self.task.unreadable);
             }
             (Stage::Copying | Stage::Listing, true) => {}
-            (Stage::Copying | Stage::Listing, false) => self.note_unreadable(range.clone()),
+            (Stage::Copying | Stage::Listing, false) => self.note_unreadable(range),
         }
         if self.stage == Stage::Listing {
             return Vec::new();
         }
 
-        let rows = page.rows.into_iter().filter(|(key, _)| range.contains(key));
+        let rows = page.rows.into_iter();
         let mut rows: Vec<_> = rows.filter_map(|(key, value)| Some((key, value?))).collect();
         if let Some(recount) = &mut self.recount {
             rows.retain(|(key, value)| recount.admit(key.is_system(), key.key(), value));
@@ -107,28 +98,10 @@ impl Merge {
         rows
     }
 
-    /// Lays the local rows over those of the usable sources.
-    fn combine(&mut self, own: Page, mut others: Vec<SourcePage>) -> Page {
-        others.retain(|other| self.is_usable(&own, other));
-        let mut combined = Page { rows: BTreeMap::new(), to: own.to, ..own };
-        if let Some(complete) = others.iter().position(|other| other.page.is_complete()) {
-            others = vec![others.swap_remove(complete)];
-            combined.unchanged_since = None;
-        }
-
-        for SourcePage { source, page, .. } in others {
-            self.copied_from.get_or_insert(source.member.node);
-            combined.to = combined.to.min(page.to);
-            combined.rows.extend(page.rows);
-        }
-        combined.rows.extend(own.rows);
-        combined
-    }
-
     fn note_unreadable(&mut self, range: RowRange) {
-        let is_given_up =
+        let is_discarded =
             self.task.is_discarding && self.task.unreadable.iter().any(|it| it.covers(&range));
-        if !is_given_up {
+        if !is_discarded {
             self.stage = Stage::Listing;
         }
 

@@ -5,9 +5,10 @@
 //! any replica whose applied index lies between then and the rebuild's index has the same values.
 //!
 //! [`choose_basis`] and [`may_discard`] decide from a survey of the replicas. A driver then reads
-//! [`Page`]s, and [`Merge`] decides which rows it stores.
+//! [`Page`]s, which an [`Overlay`] combines, and [`Merge`] decides which rows it stores.
 
 mod merge;
+mod overlay;
 mod rows;
 #[cfg(test)]
 mod tests;
@@ -16,7 +17,8 @@ use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
 pub use self::merge::Merge;
-pub use self::rows::{Page, RowKey, RowRange};
+pub use self::overlay::Overlay;
+pub use self::rows::{Page, RowKey, RowQuery, RowRange};
 use crate::configuration::{Configuration, Member};
 use crate::ids::{Generation, LogIndex};
 use crate::partition::PartitionState;
@@ -80,7 +82,7 @@ pub struct Task {
     pub basis: Basis,
     /// The ranges that the previous attempt could not read anywhere.
     pub unreadable: Vec<RowRange>,
-    /// Whether an operator has given up those ranges.
+    /// Whether an operator has discarded those ranges.
     pub is_discarding: bool,
 }
 
@@ -102,11 +104,11 @@ pub struct Rebuilt {
     pub state: PartitionState,
     /// The first other node that supplied rows.
     pub copied_from: Option<NodeId>,
-    /// The ranges that were given up.
+    /// The ranges that were discarded.
     pub discarded: Vec<RowRange>,
 }
 
-/// An operator's command to give up the rows of a partition that no replica can read.
+/// An operator's command to discard the rows of a partition that no replica can read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Discard {
     pub partition: PartitionId,
@@ -143,7 +145,7 @@ pub fn choose_basis(
     Some(Basis { index: own.applied, state: own.state, own: Some(own.source), sources })
 }
 
-/// Returns whether a replica may give up rows. Every other member must then need a snapshot from it,
+/// Returns whether a replica may discard rows. Every other member must then need a snapshot from it,
 /// or be `evicted`, so that no replica continues with the lost rows. The replica's log starts after
 /// `truncated`.
 #[must_use]

@@ -100,6 +100,23 @@ fn quoted(key: &[u8]) -> String {
     format!("\"{}\"{rest}", shown.escape_ascii())
 }
 
+/// A request for the first page of a range.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RowQuery {
+    pub range: RowRange,
+    /// If set, the page needs to be right only for the rows that no entry after this index has
+    /// changed. The replica can then ignore the files that have only later writes.
+    pub unchanged_since: Option<LogIndex>,
+}
+
+impl RowQuery {
+    /// Requests the current rows, starting at `from`.
+    #[must_use]
+    pub fn starting_at(from: RowKey) -> Self {
+        Self { range: RowRange { from, to: RowKey::END }, unchanged_since: None }
+    }
+}
+
 /// What one replica can read from a requested position on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {

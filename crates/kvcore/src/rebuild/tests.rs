@@ -39,6 +39,15 @@ fn of(number: u64, applied: u64, page: Page) -> SourcePage {
     SourcePage { source: source(number), applied: LogIndex(applied), page }
 }
 
+/// Adds the local page and the sources' responses.
+fn add(merge: &mut Merge, own: Page, others: Vec<SourcePage>) -> Vec<(RowKey, Bytes)> {
+    let mut overlay = merge.overlay(own);
+    for other in others {
+        overlay.add(other);
+    }
+    merge.add(overlay)
+}
+
 fn task() -> Task {
     let state = PartitionState::default();
     let basis =
@@ -95,7 +104,7 @@ fn local_rows_take_precedence_over_those_of_an_older_source() {
     let own = page(RowKey::END, &[("b", Some("new")), ("c", None), ("x", Some("later"))], Some(10));
     let older = page(key("m"), &[("a", Some("old")), ("b", Some("old")), ("c", Some("old"))], None);
 
-    let rows = merge.add(own, vec![of(2, 10, older)]);
+    let rows = add(&mut merge, own, vec![of(2, 10, older)]);
     assert_eq!(rows, [(key("a"), Bytes::from("old")), (key("b"), Bytes::from("new"))]);
     assert_eq!(merge.position(), Some(&key("m")));
 }
@@ -104,7 +113,7 @@ fn local_rows_take_precedence_over_those_of_an_older_source() {
 fn a_source_counts_only_between_the_damaged_file_and_the_index_of_the_rebuild() {
     let merge = Merge::new(task());
     let own = page(RowKey::END, &[], Some(10));
-    let fills = |other: SourcePage| merge.fills(&own, &other);
+    let fills = |other: SourcePage| merge.overlay(own.clone()).add(other);
     let complete = || page(RowKey::END, &[], None);
 
     let usable: Vec<u64> = (0..30).filter(|applied| fills(of(2, *applied, complete()))).collect();
@@ -117,12 +126,32 @@ fn a_source_counts_only_between_the_damaged_file_and_the_index_of_the_rebuild() 
 }
 
 #[test]
+fn a_source_with_only_later_writes_lets_every_replica_supply_its_earlier_ones() {
+    let own = page(RowKey::END, &[("a", Some("own"))], Some(18));
+    let mut overlay = Merge::new(task()).overlay(own);
+    let next = |overlay: &mut Overlay| {
+        let (source, query) = overlay.next_query()?;
+        Some((source.member.replica.0, query.unchanged_since?.get()))
+    };
+
+    assert_eq!(next(&mut overlay), Some((2, 18)));
+    overlay.add(of(2, 20, page(RowKey::END, &[("b", None), ("c", Some("later"))], Some(10))));
+    assert_eq!(next(&mut overlay), Some((1, 10)));
+    let earlier = ["a", "b", "c", "d"].map(|name| (name, Some("earlier")));
+    overlay.add(of(1, 20, page(RowKey::END, &earlier, None)));
+    assert_eq!(next(&mut overlay), None);
+
+    let rows = [("a", Some("own")), ("b", None), ("c", Some("later")), ("d", Some("earlier"))];
+    assert_eq!(overlay.into_page(), page(RowKey::END, &rows, None));
+}
+
+#[test]
 fn unreadable_ranges_are_listed_and_the_next_attempt_tries_the_first_one_only() {
     let mut merge = Merge::new(task());
-    merge.add(page(key("b"), &[("a", Some("1"))], None), Vec::new());
-    merge.add(page(key("c"), &[], Some(10)), Vec::new());
-    merge.add(page(key("d\0"), &[], Some(10)), Vec::new());
-    assert_eq!(merge.add(page(RowKey::END, &[("e", Some("1"))], None), Vec::new()), []);
+    add(&mut merge, page(key("b"), &[("a", Some("1"))], None), Vec::new());
+    add(&mut merge, page(key("c"), &[], Some(10)), Vec::new());
+    add(&mut merge, page(key("d\0"), &[], Some(10)), Vec::new());
+    assert_eq!(add(&mut merge, page(RowKey::END, &[("e", Some("1"))], None), Vec::new()), []);
     let Outcome::Unreadable(unreadable) = merge.finish() else { panic!("a range is missing") };
     assert_eq!(unreadable.len(), 1);
     assert_eq!(unreadable[0].to_string(), r#"keys from "b" through "d""#);
@@ -130,11 +159,11 @@ fn unreadable_ranges_are_listed_and_the_next_attempt_tries_the_first_one_only() 
     let retry = || Merge::new(Task { unreadable: unreadable.clone(), ..task() });
     let mut failing = retry();
     assert_eq!(failing.position(), Some(&key("b")));
-    failing.add(page(key("c"), &[], Some(10)), Vec::new());
+    add(&mut failing, page(key("c"), &[], Some(10)), Vec::new());
     assert_eq!(failing.finish(), Outcome::Unreadable(unreadable.clone()));
 
     let mut succeeding = retry();
-    assert_eq!(succeeding.add(page(key("c"), &[("b", Some("1"))], None), Vec::new()), []);
+    assert_eq!(add(&mut succeeding, page(key("c"), &[("b", Some("1"))], None), Vec::new()), []);
     assert_eq!(succeeding.position(), Some(&RowKey::START));
 }
 
@@ -145,15 +174,15 @@ fn a_discard_keeps_every_row_that_some_replica_knows_and_loses_only_the_listed_r
 
     let mut merge = discard();
     let other = of(2, 15, page(key("m"), &[("a", Some("other")), ("b", Some("other"))], Some(12)));
-    let rows = merge.add(page(key("m"), &[("b", Some("own"))], Some(10)), vec![other]);
+    let rows = add(&mut merge, page(key("m"), &[("b", Some("own"))], Some(10)), vec![other]);
     assert_eq!(rows, [(key("a"), Bytes::from("other")), (key("b"), Bytes::from("own"))]);
-    merge.add(page(RowKey::END, &[], None), Vec::new());
-    let Outcome::Rebuilt(rebuilt) = merge.finish() else { panic!("the range was given up") };
+    add(&mut merge, page(RowKey::END, &[], None), Vec::new());
+    let Outcome::Rebuilt(rebuilt) = merge.finish() else { panic!("the range was discarded") };
     assert_eq!(rebuilt.discarded, listed);
     assert!(rebuilt.state.version > PartitionState::default().version);
 
     let mut wider = discard();
-    wider.add(page(RowKey::END, &[], Some(10)), Vec::new());
+    add(&mut wider, page(RowKey::END, &[], Some(10)), Vec::new());
     assert_eq!(wider.finish(), Outcome::Unreadable(vec![RowRange::ALL]));
 }
 
@@ -165,11 +194,14 @@ fn a_discard_that_loses_a_lock_drops_all_rows_of_transactions() {
     task.basis.state.transactions.intents = 1;
 
     let mut merge = Merge::new(task);
-    merge.add(page(locks.from, &[], None), Vec::new());
-    merge.add(page(locks.to, &[], Some(10)), Vec::new());
+    add(&mut merge, page(locks.from, &[], None), Vec::new());
+    add(&mut merge, page(locks.to, &[], Some(10)), Vec::new());
     let rows = BTreeMap::from([(intent, Some(Bytes::new()))]);
-    assert_eq!(merge.add(Page { to: RowKey::END, rows, unchanged_since: None }, Vec::new()), []);
+    assert_eq!(
+        add(&mut merge, Page { to: RowKey::END, rows, unchanged_since: None }, Vec::new()),
+        []
+    );
 
-    let Outcome::Rebuilt(rebuilt) = merge.finish() else { panic!("the range was given up") };
+    let Outcome::Rebuilt(rebuilt) = merge.finish() else { panic!("the range was discarded") };
     assert!(!rebuilt.state.transactions.has_rows());
 }

@@ -20,6 +20,7 @@ use super::deletions::{
 };
 use super::survey::Survey;
 use super::{Obstacle, SLICE_BYTES_MIN, inspect, slice_bytes};
+use crate::damage::AgeSampler;
 use crate::database::Database;
 use crate::guard::DiskGuard;
 use crate::keys::{self, Family, KeyRange};
@@ -44,6 +45,7 @@ pub struct Compactor {
     deletions_not_before: Instant,
     meter: LoadMeter,
     survey: Survey,
+    ages: AgeSampler,
     /// RocksDB's super version number when the blobs were last measured.
     measured_super_version: u64,
     have_files_changed: bool,
@@ -67,6 +69,7 @@ impl Compactor {
             meter: LoadMeter::new(now),
             survey: Survey::new(now),
             measured_super_version: 0,
+            ages: AgeSampler::default(),
             have_files_changed: true,
             may_have_obsolete_files: false,
             rewrite_through: None,
@@ -98,9 +101,7 @@ impl Compactor {
             self.may_have_obsolete_files = true;
             are_ages_outdated.store(true, Ordering::Relaxed);
         }
-        if are_ages_outdated.swap(false, Ordering::Relaxed)
-            && let Err(error) = self.database.record_file_ages()
-        {
+        if let Err(error) = self.ages.step(&self.database, now) {
             tracing::debug!(%error, "cannot record the ages of the files");
         }
         if self.meter.update(&self.database, now) {

@@ -10,6 +10,7 @@ mod list;
 mod readable;
 mod removal;
 mod rewrite;
+mod row_reader;
 mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,9 +27,11 @@ use crate::internals::FileName;
 use crate::keys::Family;
 use crate::read_point::Mark;
 
+pub(crate) use ages::{AgeSampler, Ages};
 pub(crate) use list::{damaged_file_in, is_damage, persist_for_next_start};
 pub use readable::ReadRowsError;
 pub(crate) use rewrite::PendingRewrites;
+pub(crate) use row_reader::RowReader;
 pub(crate) use verify::drop_cached_pages;
 
 /// The most findings that wait to be reported.
@@ -46,7 +49,7 @@ pub(crate) struct DamageState {
     findings: Mutex<Vec<String>>,
     /// For each damaged file that a rebuild has checked, whether reads of it can return wrong rows.
     staleness: Mutex<BTreeMap<FileName, bool>>,
-    /// Whether a replica has changed its generation since the files' ages were recorded.
+    /// Whether the files or a replica's generation have changed since the files' ages were recorded.
     pub are_ages_outdated: AtomicBool,
     pub rewrites: PendingRewrites,
 }

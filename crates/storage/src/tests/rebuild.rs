@@ -3,14 +3,19 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvcore::rebuild::{Basis, Merge, Outcome, RowKey, RowRange, Source, Task};
+use kvcore::rebuild::{
+    Basis, Merge, Outcome, RowKey, RowQuery, RowRange, Source, SourcePage, Task,
+};
 use kvcore::storage::WriteOp;
 use kvcore::{Generation, LogIndex};
 
 use super::damaged_files::{flip, newest_file, restart_with};
 use super::support::*;
+use crate::damage::AgeSampler;
 use crate::keys::{self, Family};
 use crate::snapshot::RebuildWriter;
 use crate::{Database, ReadRowsError};
@@ -77,6 +82,26 @@ impl Replica {
         self.fixture.write(ops);
     }
 
+    /// Writes three periods of puts and deletes to a file each, and loses the files of some periods.
+    fn without_periods(value_bytes: usize, extension: &str, lost: &[u32]) -> Self {
+        let mut replica = Self::new(value_bytes);
+        let mut files = Vec::new();
+        for period in 1..=3 {
+            let puts = (period..KEYS).step_by(4 + period as usize);
+            let deletes = (0..KEYS).step_by(10 + period as usize);
+            replica.apply(10 + u64::from(period), puts, deletes);
+            replica.fixture.flush();
+            replica.fixture.database.record_file_ages().unwrap();
+            if lost.contains(&period) {
+                files.push(newest_file(&replica.fixture, Family::Data, extension));
+            }
+        }
+
+        replica.fixture.database.sync_and_mark();
+        let remove = || files.iter().for_each(|file| fs::remove_file(file).unwrap());
+        Self { fixture: restart_with(replica.fixture, remove), ..replica }
+    }
+
     /// Damages the largest file of a kind while the store is stopped.
     fn damaged(self, extension: &str, damage: impl FnOnce(&Path)) -> Self {
         let database = &self.fixture.database;
@@ -89,19 +114,16 @@ impl Replica {
 }
 
 fn source(database: &Database) -> (Source, LogIndex) {
-    let read = database.readable_rows(PARTITION, &RowRange::ALL).unwrap();
+    let read = database.readable_rows(PARTITION, &RowQuery::starting_at(RowKey::START)).unwrap();
     (read.source, read.applied)
 }
 
 /// Rebuilds a store into generation 2 as a node does, and returns that generation's rows.
 fn rebuild(own: &Database, other: &Database) -> Result<Rows, Vec<RowRange>> {
     let (local, index) = source(own);
-    let basis = Basis {
-        index,
-        state: Default::default(),
-        own: Some(local),
-        sources: vec![source(other).0],
-    };
+    // Both stores have the same replica ID.
+    let remote = Source { generation: Generation(0), ..local };
+    let basis = Basis { index, state: Default::default(), own: Some(local), sources: vec![remote] };
     let generation = Generation(2);
     let task = Task {
         partition: PARTITION,
@@ -113,27 +135,27 @@ fn rebuild(own: &Database, other: &Database) -> Result<Rows, Vec<RowRange>> {
 
     let mut writer = RebuildWriter::begin(own, &task, local.member.node).unwrap();
     let mut merge = Merge::new(task);
+    let mut rows = Rows::new();
     while let Some(from) = merge.position().cloned() {
-        let mut range = RowRange { from, to: RowKey::END };
-        let page = own.readable_rows(PARTITION, &range).unwrap().page;
-        range.to = page.to.clone();
-        let others = vec![other.readable_rows(PARTITION, &range).unwrap()];
-        writer.add(&merge.add(page, others)).unwrap();
+        let page = own.readable_rows(PARTITION, &RowQuery::starting_at(from)).unwrap().page;
+        let mut overlay = merge.overlay(page);
+        while let Some((source, query)) = overlay.next_query() {
+            let store = if source == local { own } else { other };
+            overlay.add(SourcePage { source, ..store.readable_rows(PARTITION, &query).unwrap() });
+        }
+        let added = merge.add(overlay);
+        writer.add(&added).unwrap();
+        rows.extend(added);
     }
     if let Outcome::Unreadable(ranges) = merge.finish() {
         return Err(ranges);
     }
     writer.finish().unwrap();
 
-    let point = own.read_point();
-    let mut rows = Rows::new();
-    for (is_system, generation) in [(false, generation), (true, generation.system())] {
-        let mut stored = point.scan_short(keys::data_range(PARTITION, generation));
-        while let Some((key, row)) = stored.item() {
-            let key = RowKey::new(is_system, &key[keys::DATA_PREFIX_BYTES..]);
-            rows.insert(key, Bytes::copy_from_slice(row));
-            stored.next();
-        }
+    // A scan would fail until a damaged level 0 file has been removed.
+    for (key, row) in &rows {
+        let generation = if key.is_system() { generation.system() } else { generation };
+        assert_eq!(own.get(PARTITION, generation, key.key()).unwrap().as_ref(), Some(row));
     }
     Ok(rows)
 }
@@ -169,6 +191,62 @@ fn a_missing_or_truncated_file_is_replaced_as_a_whole() {
             assert!(rebuilt.unwrap() == own.rows, "{extension}");
         }
     }
+}
+
+#[test]
+fn replicas_that_have_lost_the_files_of_different_periods_complete_each_other() {
+    for (bytes, extension) in [(SMALL, "sst"), (LARGE, "blob")] {
+        for (own_lost, other_lost) in [(1, 2), (2, 1), (3, 1), (2, 3)] {
+            let own = Replica::without_periods(bytes, extension, &[own_lost]);
+            let other = Replica::without_periods(bytes, extension, &[other_lost]);
+
+            let rebuilt = rebuild(&own.fixture.database, &other.fixture.database);
+            assert!(rebuilt.unwrap() == own.rows, "{extension} {own_lost} {other_lost}");
+        }
+    }
+}
+
+#[test]
+fn older_files_do_not_stand_in_for_a_period_that_both_replicas_have_lost() {
+    for (own_lost, other_lost) in [(&[2][..], &[2][..]), (&[1, 3], &[3]), (&[2], &[1, 2])] {
+        let own = Replica::without_periods(SMALL, "sst", own_lost);
+        let other = Replica::without_periods(SMALL, "sst", other_lost);
+
+        let rebuilt = rebuild(&own.fixture.database, &other.fixture.database);
+        assert!(rebuilt.is_err(), "{own_lost:?} {other_lost:?}");
+    }
+}
+
+#[test]
+fn a_file_that_is_flushed_between_steady_writes_has_a_lower_bound() {
+    let mut replica = Replica::new(SMALL);
+    let mut sampler = AgeSampler::default();
+    let database = replica.fixture.database.clone();
+    let mut now = Instant::now();
+    for index in 11..=16 {
+        replica.apply(index, (0..KEYS).step_by(index as usize), 0..0);
+        // The flush is noticed only after the next write.
+        if index == 14 {
+            database.inner.damage.are_ages_outdated.store(true, Ordering::Relaxed);
+        }
+        now += Duration::from_secs(1);
+        sampler.step(&database, now).unwrap();
+        if index == 13 {
+            replica.fixture.flush();
+        }
+    }
+    drop(database);
+
+    replica.fixture.flush();
+    let file = newest_file(&replica.fixture, Family::Data, "sst");
+    replica.fixture.database.sync_and_mark();
+    let replica = restart_with(replica.fixture, || fs::remove_file(&file).unwrap());
+
+    let range = RowRange { from: RowKey::new(false, &0_u32.to_be_bytes()), to: RowKey::END };
+    let query = RowQuery { range, unchanged_since: Some(LogIndex(13)) };
+    assert!(replica.database.readable_rows(PARTITION, &query).unwrap().page.is_complete());
+    let query = RowQuery { unchanged_since: Some(LogIndex(14)), ..query };
+    assert!(!replica.database.readable_rows(PARTITION, &query).unwrap().page.is_complete());
 }
 
 #[test]
@@ -215,6 +293,6 @@ fn a_replica_with_a_file_that_may_be_stale_supplies_nothing() {
     let database = &replica.fixture.database;
     database.verify_files(PARTITION, &mut |_| std::ops::ControlFlow::Continue(()));
 
-    let read = database.readable_rows(PARTITION, &RowRange::ALL);
+    let read = database.readable_rows(PARTITION, &RowQuery::starting_at(RowKey::START));
     assert!(matches!(read, Err(ReadRowsError::Untrusted)), "{read:?}");
 }

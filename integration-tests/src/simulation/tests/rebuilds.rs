@@ -158,6 +158,33 @@ fn an_old_owner_in_its_grace_period_supplies_a_row_that_no_voter_can_read() {
 }
 
 #[test]
+fn replicas_that_lose_one_key_in_files_of_different_periods_recover_it() {
+    let mut cluster = with_keys(0);
+    let leader = cluster.leader();
+    let [first, second] = cluster.followers()[..] else { panic!("two followers") };
+    let records = || RowRange { from: RowKey::START, to: RowKey::FIRST_SYSTEM };
+    damage(&mut cluster, first, "a");
+    for node in [leader, second] {
+        cluster.world.nodes[node].disk.flush(PARTITION);
+    }
+
+    cluster.write(leader, "b", "new");
+    cluster.run(SECONDS);
+    for node in [leader, second] {
+        assert!(cluster.world.nodes[node].disk.damage_range(PARTITION, records()));
+    }
+    (0..3).for_each(|node| notice(&mut cluster, node));
+
+    cluster.wait_within(30 * SECONDS, "healthy replicas", is_healed);
+    assert!(cluster.world.counters.pages_from_older_files > 0);
+    for node in 0..3 {
+        let values = KEYS.map(|key| value(&cluster, node, key).expect("no key is lost"));
+        assert_eq!(values, ["old", "new", "old"], "n{node}");
+    }
+    cluster.heal_and_check();
+}
+
+#[test]
 fn a_row_that_is_unreadable_everywhere_is_named_and_never_taken_for_absent() {
     let mut cluster = with_keys(0);
     (0..3).for_each(|node| damage(&mut cluster, node, "b"));

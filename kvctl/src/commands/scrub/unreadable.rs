@@ -1,4 +1,4 @@
-//! Shows the keys that no replica can read, and gives them up.
+//! Shows the keys that no replica can read, and discards them.
 
 use kvapi::Client;
 use kvapi::scrub::{DiscardRequest, UNREADABLE_PATH, UnreadableData, UnreadablePartition};

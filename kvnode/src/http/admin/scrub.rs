@@ -99,7 +99,7 @@ pub async fn discard_unreadable(
     let discarded = unreadable::discard(app.admin(), partition, deadline).await;
     let discarded = discarded.map_err(|error| app.rejection(error))?;
 
-    let line = Line::warn(format!("the unreadable keys of partition {partition} are given up"));
+    let line = Line::warn(format!("the unreadable keys of partition {partition} are discarded"));
     app.admin().journal().log(line.event(Kind::ScrubRepair));
     Ok(Json(discarded))
 }

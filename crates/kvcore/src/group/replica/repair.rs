@@ -22,7 +22,7 @@ impl<R> Replica<R> {
         self.rebuilder.has_failed_reads |= !self.raft.is_damaged();
     }
 
-    /// Lets a rebuild give up the rows that no replica can read. A sole voter stops serving for that.
+    /// Lets a rebuild discard the rows that no replica can read. A sole voter stops serving for that.
     pub fn discard_unreadable(&mut self, evicted: Vec<NodeId>, turn: &mut Turn<'_, R>) {
         if self.rebuilder.has_failed_reads {
             self.stop_serving(Damage::Unreadable, turn);

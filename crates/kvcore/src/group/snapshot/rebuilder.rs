@@ -28,7 +28,7 @@ pub(crate) struct Rebuilder {
     attempt_not_before: Time,
     /// The ranges that the last attempt could not read anywhere.
     unreadable: Vec<RowRange>,
-    /// Once an operator has given up those ranges: the evicted members, which cannot object.
+    /// Once an operator has discarded those ranges: the evicted members, which cannot object.
     discard_without: Option<Vec<NodeId>>,
     /// Whether a read has failed on a sole voter, which keeps serving the other rows.
     pub has_failed_reads: bool,
@@ -172,7 +172,7 @@ impl Rebuilder {
         Some(finished)
     }
 
-    /// Lets the next attempts give up the unreadable ranges.
+    /// Lets the next attempts discard the unreadable ranges.
     pub fn allow_discard(&mut self, evicted: Vec<NodeId>) {
         if !self.unreadable.is_empty() || self.has_failed_reads {
             self.discard_without = Some(evicted);
