@@ -9,9 +9,11 @@
 //! these waits have no cycle either.
 //!
 //! The coordinator may abort an attempt on its own only while no commit can take effect: before it
-//! has sent one, or after a definite rejection. If a commit is unanswered, only the home decides.
+//! has sent one, or after a definite rejection. If a commit is unanswered, only the home decides, except
+//! for a [pipeline](Coordinator::allow_partial_effect).
 
 mod commit;
+mod partial;
 mod prepare;
 mod protocol;
 mod reservation;
@@ -93,6 +95,9 @@ enum Progress {
         results: Vec<WriteResult>,
         is_confirmed: bool,
     },
+    /// The prepare is repeated, to find out whether the intent with this ticket still exists.
+    Checking(Ticket),
+    Checked(Ticket),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -105,6 +110,8 @@ enum Phase {
     Aborting,
     /// Holds the results of the home's operations.
     Resolving(Vec<WriteResult>),
+    /// The home of a pipeline has not responded to the abort either.
+    CheckingIntents,
     Done,
 }
 
@@ -226,8 +233,8 @@ impl Coordinator {
         self.read_bytes_max = bytes_max;
     }
 
-    /// Lets the coordinator discard the intents after it has reported an unknown outcome, although the home
-    /// may have committed. Use it only for writes that share the transaction to keep their order.
+    /// Lets the coordinator apply the intents after it has reported an unknown outcome, although the home
+    /// may not commit. Use it only for writes that share the transaction to keep their order.
     pub fn allow_partial_effect(&mut self) {
         self.allows_partial_effect = true;
     }
@@ -296,7 +303,7 @@ impl Coordinator {
                     self.participants.iter().find(|it| it.progress == Progress::Preparing);
                 self.abandon(waiting.map_or(&self.home, |it| &it.part).partition, &mut actions);
             }
-            Phase::Preparing | Phase::Committing | Phase::Done => {}
+            Phase::Preparing | Phase::Committing | Phase::CheckingIntents | Phase::Done => {}
         }
         actions
     }
@@ -322,6 +329,9 @@ impl Coordinator {
             (Phase::Committing, Err(_)) => self.on_committed(response, &mut actions),
             (Phase::Aborting, Err(_)) => self.on_aborted(response, &mut actions),
             (Phase::Resolving(_), Ok(index)) => self.on_resolved(index, response, &mut actions),
+            (Phase::CheckingIntents, Ok(index)) => {
+                self.on_intent_checked(index, response, &mut actions)
+            }
             _ => {}
         }
         actions

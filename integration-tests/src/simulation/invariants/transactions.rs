@@ -11,6 +11,7 @@
 
 mod backup;
 mod outcomes;
+mod pipelines;
 mod rows;
 mod time;
 
@@ -61,6 +62,8 @@ pub struct TransactionOracle {
     backups: BTreeMap<PartitionId, backup::ContinuousBackup>,
     /// The number of changes that have led from a backup to a cut.
     pub changes_backed_up: u64,
+    /// The number of intents that pipelines have applied without a commit.
+    pub intents_applied_without_commit: u64,
 }
 
 /// A partition after a command was applied to it.
@@ -87,6 +90,8 @@ struct Request {
     results: Option<Vec<Expected>>,
     /// The command that has applied the writes in each partition, or `None` while they are due.
     applied: BTreeMap<PartitionId, Option<u64>>,
+    /// Whether a participant has applied a pipeline's writes without a commit.
+    is_partial: bool,
 }
 
 struct OpenIntent {
@@ -145,6 +150,7 @@ impl TransactionOracle {
             has_failed: false,
             results: None,
             applied: BTreeMap::new(),
+            is_partial: false,
         });
         self.requests.len() - 1
     }
@@ -254,6 +260,14 @@ impl TransactionOracle {
                     records: prepare.writes.iter().map(record).collect(),
                     is_committed: false,
                 });
+            }
+            (Step::Commit(commit), Outcome::Committed(..)) if self.is_pipeline(commit.id) => {
+                self.note_pipeline_commit(commit, applied)?;
+            }
+            (Step::Resolve { id, committed_ms, .. }, Outcome::Resolved(Some(_)))
+                if self.is_pipeline(*id) =>
+            {
+                self.note_pipeline_resolve(*id, *committed_ms, applied)?;
             }
             (Step::Commit(commit), Outcome::Committed(..)) => self.note_commit(commit, applied)?,
             (Step::Commit(commit), Outcome::Decided(verdict)) => {
@@ -441,7 +455,7 @@ impl TransactionOracle {
             };
             cuts.insert(partition, cut);
         }
-        for request in &self.requests {
+        for request in self.requests.iter().filter(|request| !request.is_partial) {
             let is_in_cut = |(partition, at): &(&PartitionId, &Option<u64>)| {
                 at.is_some_and(|at| at < cuts[partition].sequence)
             };

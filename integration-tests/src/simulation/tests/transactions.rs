@@ -2,6 +2,7 @@
 //! deliberate bugs breaks is also run with that bug.
 
 mod contention;
+mod pipelines;
 mod script;
 mod seeds;
 

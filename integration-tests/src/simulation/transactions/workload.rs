@@ -14,7 +14,7 @@ use kvcore::partition::{
     WriteOutcome, WriteResult,
 };
 use kvcore::transaction::cut::HOLD_TIMEOUT;
-use kvcore::transaction::driver::{self, Cluster, cleanup};
+use kvcore::transaction::driver::{self, Allowance, Cluster, cleanup};
 use kvcore::transaction::runtime::Runtime;
 use kvcore::transaction::{Outcome, StepError, Transaction, serve};
 
@@ -42,6 +42,8 @@ pub enum Operation {
     },
     /// A transaction that first reserves its keys, as a Redis script does after a conflict.
     Reserved(Vec<Write>),
+    /// A group of pipelined commands. If its home fails, the other partitions may apply it alone.
+    Pipeline(Vec<Write>),
     Write(Write),
     Get(Bytes),
     /// A get that the receiving node serves from its own replica, if it can.
@@ -53,7 +55,9 @@ impl Operation {
     #[must_use]
     pub fn writes(&self) -> Vec<Write> {
         match self {
-            Self::Transaction { writes, .. } | Self::Reserved(writes) => writes.clone(),
+            Self::Transaction { writes, .. } | Self::Reserved(writes) | Self::Pipeline(writes) => {
+                writes.clone()
+            }
             Self::Write(write) => vec![write.clone()],
             Self::Get(key) | Self::FollowerGet(key) => vec![Write {
                 key: key.clone(),
@@ -178,6 +182,9 @@ impl World {
                     return Operation::Reserved(writes);
                 }
                 let has_idempotency_key = self.transactions.rng.chance(400);
+                if !has_idempotency_key && self.transactions.values.is_multiple_of(3) {
+                    return Operation::Pipeline(writes);
+                }
                 Operation::Transaction { writes, has_idempotency_key }
             }
         }
@@ -285,6 +292,14 @@ impl Task {
             }
             Operation::Reserved(writes) => {
                 let outcome = self.execute_reserved(writes, deadline).await;
+                return outcome.unwrap_or(Outcome::NotApplied(partition));
+            }
+            Operation::Pipeline(writes) => {
+                // Nodes group commands only from this level.
+                let is_pipeline = self.level() >= Level::PIPELINE_GROUPS;
+                let allowance = Allowance { is_pipeline, ..deadline.into() };
+                let transaction = Transaction { writes, idempotency_key: None };
+                let outcome = driver::execute(self, transaction, None, &allowance).await;
                 return outcome.unwrap_or(Outcome::NotApplied(partition));
             }
             Operation::Write(write) => Call::Write(Command::Write(write)),

@@ -150,7 +150,9 @@ impl Coordinator {
             Err(StepError::Unknown | StepError::Unavailable) if !self.has_timed_out => {
                 self.on_commit_lost(actions);
             }
-            Ok(_) | Err(_) if self.allows_partial_effect => self.finish(Outcome::Unknown, actions),
+            Err(StepError::Unknown | StepError::Unavailable) if self.allows_partial_effect => {
+                self.check_intents(actions);
+            }
             // The locks must stay until a recovery learns the decision.
             Ok(_) | Err(_) => {
                 self.phase = Phase::Done;

@@ -70,7 +70,9 @@ impl Coordinator {
                 | Progress::Prepared { .. }
                 | Progress::Failed
                 | Progress::Resolving { .. }
-                | Progress::Resolved { .. } => {}
+                | Progress::Resolved { .. }
+                | Progress::Checking(_)
+                | Progress::Checked(_) => {}
             }
         }
 
@@ -142,7 +144,7 @@ impl Coordinator {
         self.lock_ttl_ms + self.participants.len() as u64 * TTL_MS_PER_PARALLEL_PREPARE
     }
 
-    fn prepare(&mut self, index: usize, actions: &mut Vec<Action>) {
+    pub(super) fn prepare(&mut self, index: usize, actions: &mut Vec<Action>) {
         let later = (self.participants.len() - 1 - index) as u64;
         let ttl_ms = match self.is_ordered {
             true => self.lock_ttl_ms + later * TTL_MS_PER_ORDERED_PREPARE,

@@ -13,7 +13,7 @@ use super::{Replica, Store, as_leader};
 use crate::group::LOCK_WAIT_MAX;
 use crate::level::Level;
 use crate::partition::Command;
-use crate::partition::transaction::{Decision, Holder, Lock, TransactionId};
+use crate::partition::transaction::{Decision, Holder, Lock, TransactionCommand, TransactionId};
 use crate::read_gate::ReadGate;
 use crate::rejection::Rejection;
 use crate::transaction::reads;
@@ -74,8 +74,14 @@ pub fn reject_if_stuck(
     if mask.is_empty() {
         return result;
     }
+
+    // A repeated prepare meets its own locks.
+    let own = match command {
+        Command::Transaction(TransactionCommand::Prepare(prepare)) => Some(prepare.id),
+        _ => None,
+    };
     for (key, is_exclusive) in command.accesses().filter(|(key, _)| mask.may_contain(key)) {
-        if let Some(lock) = cached_lock(key) {
+        if let Some(lock) = cached_lock(key).filter(|lock| Some(lock.holder) != own) {
             let overdue = reject_if_overdue(store, partition, gate, lock);
             if is_exclusive || !lock.is_read_only {
                 result = result.and(overdue);

@@ -67,6 +67,13 @@ impl Script {
         )
     }
 
+    /// Sends a pipeline's group, with a timeout that ends within the script.
+    pub fn send_pipeline(&mut self, writes: Vec<Write>) -> usize {
+        let request = self.world().oracle.transactions.add_request(Operation::Pipeline(writes));
+        self.cluster.world.send_request(self.coordinator, request, 0, SECONDS / 2);
+        request
+    }
+
     pub fn send_again(&mut self, request: usize) {
         self.cluster.world.send_request(self.coordinator, request, 0, REQUEST_TIMEOUT);
     }
@@ -189,6 +196,10 @@ pub fn is_prepare(call: &Call) -> bool {
 
 pub fn is_commit(call: &Call) -> bool {
     matches!(call, Call::Write(Command::Transaction(TransactionCommand::Commit(_))))
+}
+
+pub fn is_abort(call: &Call) -> bool {
+    matches!(call, Call::Write(Command::Transaction(TransactionCommand::Abort { .. })))
 }
 
 pub fn is_resolve(call: &Call) -> bool {
