@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::call::Call;
 use crate::database::Database;
-use crate::operation::Context;
+use crate::operation::{Context, Operation};
 use crate::pipeline::MEAN_REPLY_BYTES_MAX;
 use crate::reply::{REPLY_BYTES_MAX, Reply};
 use crate::script::Interpreter;
@@ -276,12 +276,14 @@ impl<'a> Round<'a> {
             executor.workspace.begin_pipeline();
         }
         for (call, database) in calls {
+            let operation = call.as_ref().ok().and_then(Call::single_operation);
+            let is_transactional = operation.is_some_and(Operation::writes_by_type);
             let reply = match call {
                 Ok(call) => executor.step(call, database, interpreter)?,
                 Err(error) => error,
             };
             if transaction.is_pipeline {
-                executor.workspace.end_pipelined_command()?;
+                executor.workspace.end_pipelined_command(is_transactional)?;
             }
 
             bytes += reply.value_bytes();

@@ -54,6 +54,8 @@ struct ChangedKey {
     key: Bytes,
     /// Whether the command has set the expiry by a touch, which has an event of its own.
     is_touched: bool,
+    /// Whether the command has stored a value, even one that has already expired.
+    is_put: bool,
 }
 
 pub(super) struct Workspace<'a> {
@@ -153,7 +155,8 @@ impl<'a> Workspace<'a> {
             if let Some(write) = writes.iter().find(|write| write.action.changes_key()) {
                 let is_touched =
                     writes.iter().any(|write| matches!(write.action, Action::Touch { .. }));
-                self.changed = Some(ChangedKey { key: write.key.clone(), is_touched });
+                let is_put = matches!(write.action, Action::Put { .. });
+                self.changed = Some(ChangedKey { key: write.key.clone(), is_touched, is_put });
             }
         }
         self.check_pending()?;
@@ -161,7 +164,7 @@ impl<'a> Workspace<'a> {
     }
 
     pub fn note_change(&mut self, key: &Bytes) {
-        self.changed = Some(ChangedKey { key: key.clone(), is_touched: false });
+        self.changed = Some(ChangedKey { key: key.clone(), is_touched: false, is_put: false });
     }
 
     /// Gives the writes of earlier transactions their own events, which a pipeline would otherwise
@@ -185,17 +188,20 @@ impl<'a> Workspace<'a> {
         }
     }
 
-    /// Gives the last command's change an event of its own. The command must have had one key.
-    pub fn end_pipelined_command(&mut self) -> Result<(), Stop> {
-        let Some(ChangedKey { key, is_touched }) = self.changed.take() else { return Ok(()) };
+    /// Gives the last command the events that it would have alone. The command must have had one key.
+    /// If it would run as a transaction, only its result has an event.
+    pub fn end_pipelined_command(&mut self, is_transactional: bool) -> Result<(), Stop> {
+        let Some(ChangedKey { key, is_touched, is_put }) = self.changed.take() else {
+            return Ok(());
+        };
 
-        if self.read(&key)?.is_none() {
+        if self.read(&key)?.is_none() && (is_transactional || !is_put) {
             self.changes.push(key, Change::Deleted);
             return Ok(());
         }
 
         self.changes.push(key.clone(), Change::Put);
-        if is_touched {
+        if is_touched && !is_transactional {
             self.changes.push(key, Change::Touched);
         }
         Ok(())

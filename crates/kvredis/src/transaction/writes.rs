@@ -50,7 +50,11 @@ fn value_actions(
     };
     let mut actions: Vec<Action> = superseded.iter().map(placeholder).collect();
 
-    actions.push(difference.unwrap_or_else(|| after.map_or(Action::Delete, put)));
+    let removal = match changes.last() {
+        Some(Change::Put) => expired_put(),
+        Some(_) | None => Action::Delete,
+    };
+    actions.push(difference.unwrap_or_else(|| after.map_or(removal, put)));
     actions
 }
 
@@ -74,6 +78,11 @@ fn difference(
 
     let patch = Patch::between(&before.value, &after.value);
     (patch.size() < after.value.len() / 2).then(|| Action::Patch { patch, lifetime: *lifetime })
+}
+
+/// Stands for a value that was stored with an expiry time in the past. No clock makes it readable.
+fn expired_put() -> Action {
+    Action::Put { value: Bytes::new(), content_type: None, lifetime: Lifetime::Until(1) }
 }
 
 fn append(value: Bytes) -> Action {

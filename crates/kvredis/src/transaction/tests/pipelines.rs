@@ -3,11 +3,17 @@
 use kvcore::partition::Change;
 
 use super::*;
+use crate::operation::Effect;
 
-const COMMANDS: [&str; 15] = [
+const COMMANDS: [&str; 20] = [
     "set KEY 1",
     "set KEY 2 nx",
     "set KEY LONG",
+    "set KEY 3 exat 1",
+    "getex KEY px 50000",
+    "getex KEY persist",
+    "getex KEY exat 1",
+    "expireat KEY 1",
     "get KEY",
     "incr KEY",
     "del KEY",
@@ -22,16 +28,63 @@ const COMMANDS: [&str; 15] = [
     "hdel KEY a b",
 ];
 
-/// Runs commands. Returns their replies, and each write's key and event.
-fn run(partition: &mut Partition, lines: &[&str]) -> (Vec<Reply>, Vec<(Bytes, Change)>) {
-    let (mut verdicts, batch) =
-        partition.prepare(&[Transaction { is_pipeline: true, ..transaction(lines) }]);
-    let Ok(Verdict::Committed(replies)) = verdicts.remove(0) else { panic!("{lines:?}") };
+type Events = Vec<(Bytes, Change)>;
 
-    let writes = batch.iter().filter(|write| write.action.changes_key());
-    let events = writes.map(|write| (write.key.clone(), event_of(&write.action))).collect();
+/// Runs commands as a group. Returns their replies, and each write's key and event.
+fn run(partition: &mut Partition, lines: &[&str]) -> (Vec<Reply>, Events) {
+    run_transaction(partition, Transaction { is_pipeline: true, ..transaction(lines) })
+}
+
+fn run_transaction(partition: &mut Partition, transaction: Transaction) -> (Vec<Reply>, Events) {
+    let (mut verdicts, batch) = partition.prepare(std::slice::from_ref(&transaction));
+    let Ok(Verdict::Committed(replies)) = verdicts.remove(0) else { panic!("{transaction:?}") };
+
+    let events = events_of(partition, &batch);
     assert!(partition.commit(batch));
     (replies, events)
+}
+
+/// Runs one command as a node does outside a pipeline.
+fn run_alone(partition: &mut Partition, line: &str) -> (Vec<Reply>, Events) {
+    let transaction = transaction(&[line]);
+    let context = partition.context();
+    let origin = Origin { now_ms: context.now_ms, database: Database::ZERO };
+    let call = parse(&transaction.steps[0].words, origin).unwrap();
+    let operation = call.single_operation().unwrap();
+    if operation.writes_by_type() {
+        return run_transaction(partition, transaction);
+    }
+
+    let mut events = Events::new();
+    let mut event = Event::Start;
+    loop {
+        event = match operation.next(event, &context) {
+            Effect::Read => Event::Read(partition.read(&operation.key)),
+            Effect::Write(writes) => {
+                let expected = events_of(partition, &writes);
+                let outcome = partition.rows.apply(&mut partition.state, Command::Batch(writes));
+                let event = Event::of(outcome).unwrap();
+                events.extend(expected.into_iter().filter(|_| matches!(event, Event::Written(_))));
+                event
+            }
+            Effect::Reply(reply) => return (vec![reply], events),
+            Effect::Replace(..) => panic!("`{line}` runs as a transaction"),
+        };
+    }
+}
+
+/// Returns the events of a batch. Deleting an absent key has none.
+fn events_of(partition: &Partition, batch: &[Write]) -> Events {
+    let mut exists = std::collections::BTreeMap::new();
+    let mut events = Events::new();
+    for Write { key, action, .. } in batch.iter().filter(|write| write.action.changes_key()) {
+        let change = event_of(action);
+        let existed = exists.insert(key, change != Change::Deleted);
+        if change != Change::Deleted || existed.unwrap_or_else(|| partition.read(key).is_some()) {
+            events.push((key.clone(), change));
+        }
+    }
+    events
 }
 
 fn event_of(action: &Action) -> Change {
@@ -84,7 +137,10 @@ proptest! {
 
         let [single, grouped] = [1, size].map(|size| {
             let mut partition = Partition::new();
-            let (replies, events): (Vec<_>, Vec<_>) = lines.chunks(size).map(|lines| run(&mut partition, lines)).unzip();
+            let (replies, events): (Vec<_>, Vec<_>) = lines.chunks(size).map(|lines| match size {
+                1 => run_alone(&mut partition, lines[0]),
+                _ => run(&mut partition, lines),
+            }).unzip();
 
             let mut events = events.concat();
             events.sort_by_key(|(key, _)| key.clone());
