@@ -50,15 +50,68 @@ pub(super) struct Feed {
 /// The state of polling a partition for events.
 #[derive(Debug)]
 pub(super) struct Poll {
-    /// The ID of the request in progress.
-    pub request: Option<u64>,
-    /// Whether a new prefix waits for the next response.
+    pub request: Option<PollRequest>,
+    /// Whether a new prefix waits for the response to a later request.
     pub needs_refresh: bool,
+    /// Whether new prefixes arrive faster than responses. The next request then asks for all keys, so
+    /// that it need not be abandoned.
+    pub needs_all_keys: bool,
+    /// The ID of the last request that has succeeded.
+    last_success: u64,
     /// The nodes that have failed in this pass over the replicas.
     pub failed: Vec<NodeId>,
     /// Counts the consecutive passes in which all replicas failed.
     backoff: Backoff,
     retry_at: Instant,
+}
+
+/// A poll in progress. IDs increase.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PollRequest {
+    pub id: u64,
+    pub node: NodeId,
+    /// Whether the node responds only when it has events.
+    pub is_long: bool,
+    pub has_all_keys: bool,
+    /// Whether a prefix was added after the request was sent.
+    pub is_outdated: bool,
+}
+
+impl Poll {
+    /// Abandons the request in progress, unless its response will cover a new prefix soon.
+    pub fn add_prefix(&mut self) {
+        self.needs_refresh = true;
+        match &mut self.request {
+            Some(request) if request.has_all_keys && !request.is_long => request.is_outdated = true,
+            Some(request) => {
+                self.needs_all_keys |= !request.is_long;
+                self.request = None;
+            }
+            None => {}
+        }
+    }
+
+    /// Records that a node has not served a request, even if the request was abandoned.
+    pub fn note_failure(&mut self, id: u64, node: NodeId) {
+        let is_current = self.request.is_some_and(|request| request.id == id);
+        if !is_current && id < self.last_success {
+            return;
+        }
+
+        if is_current {
+            self.end_request();
+        }
+        self.request.take_if(|request| request.node == node);
+        if !self.failed.contains(&node) {
+            self.failed.push(node);
+        }
+    }
+
+    fn end_request(&mut self) -> Option<PollRequest> {
+        let request = self.request.take()?;
+        self.needs_refresh = request.is_outdated;
+        Some(request)
+    }
 }
 
 /// The state of renewing a partition's event retention.
@@ -92,6 +145,8 @@ impl Feed {
             poll: Poll {
                 request: None,
                 needs_refresh: false,
+                needs_all_keys: false,
+                last_success: 0,
                 failed: Vec::new(),
                 backoff: POLL_BACKOFF,
                 retry_at: now,
@@ -131,6 +186,10 @@ impl Feed {
     pub fn poll_succeeded(&mut self, node: NodeId, now: Instant) {
         if self.is_unavailable() && self.renewal.backoff.failures() > 0 {
             self.renewal.due_at = now;
+        }
+        if let Some(request) = self.poll.end_request() {
+            self.poll.last_success = request.id;
+            self.poll.needs_all_keys = request.is_outdated;
         }
         self.origin = node;
         self.poll.failed.clear();
@@ -213,5 +272,55 @@ impl Feed {
         if self.renewal.backoff.failures() == 0 {
             self.renewal.due_at = self.renewal.due_at.min(since);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HUNG: NodeId = NodeId::from_u128(1);
+
+    fn send(feed: &mut Feed, id: u64, is_long: bool) {
+        let has_all_keys = feed.poll.needs_all_keys;
+        feed.poll.request =
+            Some(PollRequest { id, node: HUNG, is_long, has_all_keys, is_outdated: false });
+    }
+
+    #[test]
+    fn an_abandoned_poll_counts_as_a_failure_unless_a_later_one_has_succeeded() {
+        let mut feed = Feed::new(HUNG, Instant::now());
+        send(&mut feed, 1, true);
+        feed.poll.add_prefix();
+        send(&mut feed, 2, false);
+
+        feed.poll.note_failure(1, HUNG);
+        assert!(feed.poll.failed == [HUNG] && feed.poll.request.is_none());
+
+        send(&mut feed, 3, false);
+        feed.poll_succeeded(HUNG, Instant::now());
+        feed.poll.note_failure(2, HUNG);
+        assert_eq!(feed.poll.failed, []);
+    }
+
+    #[test]
+    fn prefixes_that_arrive_faster_than_responses_abandon_only_two_polls() {
+        let mut feed = Feed::new(HUNG, Instant::now());
+        for (id, is_long) in [(1, true), (2, false)] {
+            send(&mut feed, id, is_long);
+            feed.poll.add_prefix();
+            assert!(feed.poll.request.is_none());
+        }
+
+        for id in 3..6 {
+            send(&mut feed, id, false);
+            feed.poll.add_prefix();
+            assert!(feed.poll.request.is_some());
+            feed.poll_succeeded(HUNG, Instant::now());
+        }
+
+        send(&mut feed, 6, false);
+        feed.poll_succeeded(HUNG, Instant::now());
+        assert!(!feed.poll.needs_all_keys && !feed.poll.needs_refresh);
     }
 }

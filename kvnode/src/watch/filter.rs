@@ -34,8 +34,7 @@ impl State {
 
         self.filter.reported_at = None;
         for feed in self.feeds.values_mut().filter(|feed| feed.is_started) {
-            feed.poll.request = None;
-            feed.poll.needs_refresh = true;
+            feed.poll.add_prefix();
         }
     }
 

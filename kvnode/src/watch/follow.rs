@@ -16,7 +16,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
 use super::batch::{Batch, Item};
 use super::budget::Budget;
-use super::feed::Feed;
+use super::feed::{Feed, PollRequest};
 use super::token::History;
 use super::watcher::Advances;
 use super::{Scope, Shared, State, values};
@@ -166,18 +166,22 @@ impl Requests {
     }
 
     fn poll(&mut self, shared: &Arc<Shared>, state: &mut State, now: Instant) {
-        let mut polls: BTreeMap<(NodeId, Attempt), (u64, Vec<EventCursor>)> = BTreeMap::new();
+        let mut polls: BTreeMap<(NodeId, Attempt, bool), (u64, Vec<EventCursor>)> = BTreeMap::new();
         for (&partition, feed) in state.feeds.iter_mut().filter(|(_, it)| it.is_poll_due(now)) {
             let Some(node) = shared.router.event_source(partition, feed.origin, &feed.poll.failed)
             else {
                 feed.back_off(now);
                 continue;
             };
-            let (request, cursors) = polls.entry((node, Attempt::of(feed))).or_insert_with(|| {
+            let attempt = Attempt::of(feed);
+            let has_all_keys = feed.poll.needs_all_keys;
+            let (id, cursors) = polls.entry((node, attempt, has_all_keys)).or_insert_with(|| {
                 self.last_poll += 1;
                 (self.last_poll, Vec::new())
             });
-            feed.poll.request = Some(*request);
+            let is_long = attempt == Attempt::Regular;
+            feed.poll.request =
+                Some(PollRequest { id: *id, node, is_long, has_all_keys, is_outdated: false });
             cursors.push(feed.cursor(partition, feed.through, feed.seen));
         }
         if self.wait_until < now + LONG_POLL_TIME / 10 {
@@ -185,14 +189,14 @@ impl Requests {
         }
 
         let prefixes = shared.poll_prefixes(state, now);
-        for ((node, attempt), (request, cursors)) in polls {
+        for ((node, attempt, has_all_keys), (request, cursors)) in polls {
             let (wait_until, grace) = match attempt {
                 Attempt::Regular => (self.wait_until, shared.scaled(GRACE)),
                 Attempt::Refresh | Attempt::Failover => (now, shared.scaled(2 * GRACE)),
                 Attempt::Recheck => (now, RESPONSE_MARGIN),
             };
             let router = Arc::clone(&shared.router);
-            let prefixes = prefixes.clone();
+            let prefixes = prefixes.clone().filter(|_| !has_all_keys);
             let poll = async move {
                 let partitions = cursors.iter().map(|cursor| cursor.partition).collect();
                 let requested_at = clock::now();
@@ -360,7 +364,8 @@ impl State {
 
     /// Returns the feed if it is still waiting for this poll.
     fn polling(&mut self, partition: PartitionId, request: u64) -> Option<&mut Feed> {
-        self.feeds.get_mut(&partition).filter(|feed| feed.poll.request == Some(request))
+        let feed = self.feeds.get_mut(&partition)?;
+        feed.poll.request.is_some_and(|current| current.id == request).then_some(feed)
     }
 
     /// Advances the feeds of a poll, and returns their new events.
@@ -405,12 +410,11 @@ impl State {
         let unserved = BTreeSet::from_iter(found.unserved);
         let now = Instant::now();
         for partition in partitions {
-            let Some(feed) = self.polling(partition, request) else { continue };
-            feed.poll.request = None;
-            feed.poll.needs_refresh = false;
-            match unserved.contains(&partition) {
-                true => feed.poll.failed.push(node),
-                false => feed.poll_succeeded(node, now),
+            if unserved.contains(&partition) {
+                let Some(feed) = self.feeds.get_mut(&partition) else { continue };
+                feed.poll.note_failure(request, node);
+            } else if let Some(feed) = self.polling(partition, request) {
+                feed.poll_succeeded(node, now);
             }
         }
         (items, advances)
