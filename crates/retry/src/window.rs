@@ -20,6 +20,8 @@ pub type RequestId = u64;
 #[derive(Debug, Default)]
 pub struct Window {
     requests: BTreeMap<RequestId, Request>,
+    /// The requests that do not count for now. Each has the time at which it was paused.
+    paused: BTreeMap<RequestId, (Request, Instant)>,
     last_id: RequestId,
     units: usize,
     /// How long the last completed work has taken.
@@ -67,10 +69,31 @@ impl Window {
         self.last_id
     }
 
+    /// Stops counting a request until it is resumed.
+    pub fn pause(&mut self, id: RequestId, now: Instant) {
+        if let Some(request) = self.requests.remove(&id) {
+            self.units -= request.units;
+            self.paused.insert(id, (request, now));
+        }
+    }
+
+    /// Counts a paused request again, whether or not the window is open. Returns the length of the pause,
+    /// which is no part of the request's latency.
+    pub fn resume(&mut self, id: RequestId, now: Instant) -> Duration {
+        let Some((mut request, paused_at)) = self.paused.remove(&id) else { return Duration::ZERO };
+        let pause = now - paused_at;
+
+        request.started += pause;
+        self.units += request.units;
+        self.requests.insert(id, request);
+        pause
+    }
+
     /// Records that a request has completed some of its units.
     pub fn complete(&mut self, id: RequestId, units: usize, now: Instant) {
-        let Some(&Request { started, target, .. }) = self.requests.get(&id) else { return };
+        let request = self.requests.get(&id).map(|request| (request.started, request.target));
         self.remove(id, units);
+        let Some((started, target)) = request else { return };
         self.last_latency = now - started;
 
         // Requests that share log entries complete together, however long they have taken.
@@ -85,6 +108,13 @@ impl Window {
 
     /// Stops counting some of a request's units.
     pub fn remove(&mut self, id: RequestId, units: usize) {
+        if let Some((request, _)) = self.paused.get_mut(&id) {
+            request.units -= units;
+            if request.units == 0 {
+                self.paused.remove(&id);
+            }
+        }
+
         let Some(request) = self.requests.get_mut(&id) else { return };
         request.units -= units;
         self.units -= units;

@@ -3,17 +3,19 @@
 //! Each kind and size of request has a lane: a queue, and a [`Window`] that limits the work in
 //! progress. A request waits in its lane before any of its operations starts, so it can be rejected
 //! whole. Single-key requests never wait here. If they slow the node down, the windows shrink, but each
-//! lane keeps running.
+//! lane keeps running. Within a lane, the clients take turns.
 
 mod cost;
+mod queue;
 #[cfg(test)]
 mod tests;
 mod ticket;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use kvcore::cluster::AccessTokenId;
 use kvcore::settings::{ELECTION_TIMEOUT, scaled};
 use parking_lot::Mutex;
 use retry::Window;
@@ -23,9 +25,10 @@ use tokio::task::yield_now;
 
 use self::cost::{Class, Size};
 pub use self::cost::{Cost, Kind};
-use self::ticket::AdmittedRequest;
+use self::queue::{Queue, Waiter};
+use self::ticket::{Activity, AdmittedRequest};
 pub use self::ticket::{
-    Ticket, is_admitted, may_wait_in_outage, note_election, note_waiting, time_allowed,
+    Ticket, is_admitted, may_wait_in_outage, note_election, note_waiting, time_allowed, working,
 };
 use crate::observability::clients::trace::{Phase, Timer};
 use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
@@ -42,6 +45,9 @@ const UNITS_MIN: usize = 1500;
 const AGE_MAX: Duration = Duration::from_secs(2);
 /// How long a lane remembers its slowest request.
 const LATENCY_MEMORY: Duration = Duration::from_secs(10);
+
+/// The token of a request. Requests without one count as one client.
+pub type Client = Option<AccessTokenId>;
 
 /// Cheap to clone.
 #[derive(Clone, Debug)]
@@ -60,6 +66,8 @@ struct Shared {
 struct State {
     lanes: BTreeMap<Class, Lane>,
     timing: Timing,
+    /// The memory of each client that has admitted requests.
+    memory_by_client: BTreeMap<Client, usize>,
 }
 
 /// The times that distance and hardware impose without any load.
@@ -72,7 +80,7 @@ pub struct Timing {
 
 #[derive(Debug, Default)]
 struct Lane {
-    queue: VecDeque<Waiter>,
+    queue: Queue,
     window: Window,
     /// The number of requests that hold memory, whether or not the window counts them.
     admitted: usize,
@@ -80,14 +88,6 @@ struct Lane {
     slowest: Option<(Instant, Duration)>,
     /// The latency of the last small request.
     last_latency: Duration,
-}
-
-#[derive(Debug)]
-struct Waiter {
-    cost: Cost,
-    timeout: Duration,
-    arrived: Instant,
-    reply: oneshot::Sender<Ticket>,
 }
 
 impl Admission {
@@ -98,7 +98,11 @@ impl Admission {
         let threads = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
 
         Self(Arc::new(Shared {
-            state: Mutex::new(State { lanes: BTreeMap::new(), timing }),
+            state: Mutex::new(State {
+                lanes: BTreeMap::new(),
+                timing,
+                memory_by_client: BTreeMap::new(),
+            }),
             outage_memory: Pool::new(memory.limit() / 4),
             memory,
             pipeline_turns: Semaphore::new(threads),
@@ -107,22 +111,21 @@ impl Admission {
 
     /// Admits a request with this timeout, if that needs no waiting.
     #[must_use]
-    pub fn try_admit(&self, cost: Cost, timeout: Duration) -> Option<Ticket> {
+    pub fn try_admit(&self, client: Client, cost: Cost, timeout: Duration) -> Option<Ticket> {
         let mut state = self.0.state.lock();
-        let target = state.timing.target(cost, timeout);
-        let lane = state.lanes.entry(cost.class()).or_default();
+        let is_first = state.lanes.entry(cost.class()).or_default().queue.is_empty();
 
-        let may_start = lane.queue.is_empty() && self.fits(lane, cost, target);
-        may_start.then(|| self.start(lane, cost, target, timeout))
+        let may_start = is_first && self.fits(&state, client, cost, timeout);
+        may_start.then(|| self.start(&mut state, (client, cost), timeout, timeout))
     }
 
     /// Waits until a request with this timeout may start. Drop the future to leave the queue.
-    pub async fn admit(&self, cost: Cost, timeout: Duration) -> Ticket {
+    pub async fn admit(&self, client: Client, cost: Cost, timeout: Duration) -> Ticket {
         let _timer = Timer::start(Phase::Admission);
         let (reply, ticket) = oneshot::channel();
 
         let waiter = Waiter { cost, timeout, arrived: Instant::now(), reply };
-        self.update(cost.class(), |lane| lane.queue.push_back(waiter));
+        self.update(cost.class(), |lane| lane.queue.push(client, waiter));
         ticket.await.expect("a waiter is dropped only after its receiver")
     }
 
@@ -162,13 +165,15 @@ impl Admission {
         let age_max = scaled(AGE_MAX, state.timing.election_timeout);
         state.lanes.values_mut().for_each(|lane| lane.expire(age_max, now));
 
-        let timing = state.timing;
         let mut started = Vec::new();
-        while let Some(lane) = self.next_lane(&mut state) {
-            let waiter = lane.take_waiter(now).expect("the lane has a waiter");
-            let target = timing.target(waiter.cost, waiter.timeout);
+        while let Some((class, client)) = self.next_turn(&mut state) {
+            let lane = state.lanes.get_mut(&class).expect("the lane has a waiter");
+            let latency = lane.latency_max(now).max(lane.last_latency);
+            let waiter = lane.queue.take(client, latency, now).expect("the client has a waiter");
+
             let time_left = waiter.time_left(now);
-            started.push((waiter.reply, self.start(lane, waiter.cost, target, time_left)));
+            let ticket = self.start(&mut state, (client, waiter.cost), waiter.timeout, time_left);
+            started.push((waiter.reply, ticket));
         }
 
         // A ticket whose request has just left is dropped here, which takes the lock.
@@ -178,85 +183,105 @@ impl Admission {
         }
     }
 
-    /// Returns the lane of the oldest waiter that may start.
-    fn next_lane<'a>(&self, state: &'a mut State) -> Option<&'a mut Lane> {
-        for lane in state.lanes.values_mut() {
-            while lane.queue.pop_front_if(|waiter| waiter.reply.is_closed()).is_some() {}
-        }
+    /// Finds each lane's next client that may start a request. Returns the one that has waited longest.
+    fn next_turn(&self, state: &mut State) -> Option<(Class, Client)> {
+        state.lanes.values_mut().for_each(|lane| lane.queue.remove_cancelled());
 
-        let timing = state.timing;
-        let is_ready = |lane: &&mut Lane| {
-            let Some(&Waiter { cost, timeout, .. }) = lane.queue.front() else { return false };
-            self.fits(lane, cost, timing.target(cost, timeout))
+        let fits = |(client, waiter): &(Client, &Waiter)| {
+            self.fits(state, *client, waiter.cost, waiter.timeout)
         };
-        state.lanes.values_mut().filter(is_ready).min_by_key(|lane| lane.queue[0].arrived)
+        let ready = state.lanes.values().filter_map(|lane| lane.queue.in_turn().find(fits));
+        let (client, waiter) = ready.min_by_key(|(_, waiter)| waiter.arrived)?;
+        Some((waiter.cost.class(), client))
     }
 
-    fn fits(&self, lane: &Lane, cost: Cost, target: Duration) -> bool {
+    /// The request's lane must exist.
+    fn fits(&self, state: &State, client: Client, cost: Cost, timeout: Duration) -> bool {
+        let lane = &state.lanes[&cost.class()];
         // The limits on connections and streams bound the memory of small requests.
-        let has_memory = cost.is_small() || lane.admitted == 0 || !self.0.memory.is_full();
+        let has_memory =
+            cost.is_small() || lane.admitted == 0 || self.has_memory_for(state, client);
 
         let now = Instant::now();
         let units_min = if lane.latency_max(now) > AGE_MAX / 2 { 0 } else { UNITS_MIN };
-        has_memory && lane.window.is_open(target, units_min, now)
+        has_memory && lane.window.is_open(state.timing.target(cost, timeout), units_min, now)
     }
 
-    fn start(&self, lane: &mut Lane, cost: Cost, target: Duration, time_left: Duration) -> Ticket {
+    /// Paused requests keep their memory. If other clients' requests fill it, a client with far less than
+    /// its share may overdraw it by half.
+    fn has_memory_for(&self, state: &State, client: Client) -> bool {
+        let memory = &self.0.memory;
+        if !memory.is_full() {
+            return true;
+        }
+
+        let own = state.memory_by_client.get(&client).copied();
+        let clients = state.memory_by_client.len() + usize::from(own.is_none());
+        let share = state.memory_by_client.values().sum::<usize>() / clients;
+        own.unwrap_or(0) < share / 2 && memory.used() < memory.limit() / 2 * 3
+    }
+
+    fn start(
+        &self,
+        state: &mut State,
+        (client, cost): (Client, Cost),
+        timeout: Duration,
+        time_left: Duration,
+    ) -> Ticket {
+        let memory = self.charge(cost.memory_bytes());
+        *state.memory_by_client.entry(client).or_default() += memory.bytes();
+
         let started = Instant::now();
+        let target = state.timing.target(cost, timeout);
+        let lane = state.lanes.entry(cost.class()).or_default();
         lane.admitted += 1;
         let id = lane.window.start(cost.units(), target, started);
 
         let request = AdmittedRequest {
             admission: self.clone(),
             class: cost.class(),
+            client,
             id,
             started,
             time_left,
             time_allowed: lane.time_allowed(started),
-            memory: self.charge(cost.memory_bytes()),
+            memory,
             outage_memory: OnceLock::new(),
+            activity: Activity::default(),
         };
         Ticket::new(Arc::new(request), cost.units())
     }
 }
 
-impl Waiter {
-    fn time_left(&self, now: Instant) -> Duration {
-        self.timeout.saturating_sub(now - self.arrived)
-    }
+impl State {
+    /// Notes the end of a request.
+    fn release(&mut self, class: Class, client: Client, memory_bytes: usize) {
+        self.lanes.entry(class).or_default().admitted -= 1;
 
-    fn can_finish(&self, latency: Duration, now: Instant) -> bool {
-        // Only a pipelined command stays for more than half of its timeout, which starts with its admission.
-        let has_no_deadline = now - self.arrived > self.timeout / 3 * 2;
-        has_no_deadline || self.time_left(now) >= 2 * latency
+        let held = self.memory_by_client.entry(client).or_default();
+        *held -= memory_bytes;
+        if *held == 0 {
+            self.memory_by_client.remove(&client);
+        }
     }
 }
 
 impl Lane {
-    /// Takes the oldest waiter that can finish in time, or else the one with the most time. The others
-    /// are rejected as not applied, instead of ending with unknown outcomes.
-    fn take_waiter(&mut self, now: Instant) -> Option<Waiter> {
-        let latency = self.latency_max(now).max(self.last_latency);
-        let waiters =
-            || self.queue.iter().enumerate().filter(|(_, waiter)| !waiter.reply.is_closed());
-
-        let chosen = waiters()
-            .find(|(_, waiter)| waiter.can_finish(latency, now))
-            .or_else(|| waiters().max_by_key(|(_, waiter)| waiter.time_left(now)));
-        self.queue.remove(chosen.map_or(0, |(index, _)| index))
-    }
-
     fn complete(&mut self, request: &AdmittedRequest, units: usize, now: Instant) {
-        self.window.complete(request.id, units, now);
+        let latency = request.latency(now);
+        // A request that has waited for most of its time may have been rejected without any work.
+        if now - request.started - latency > request.time_left / 2 {
+            return self.window.remove(request.id, units);
+        }
 
-        let latency = now - request.started;
+        self.window.complete(request.id, units, now);
         if request.class.size <= Size::Small {
             self.last_latency = latency;
             return;
         }
 
         // A request that runs until its deadline may have done no work at all.
-        let is_in_time = latency < request.time_left / 10 * 9;
+        let is_in_time = now - request.started < request.time_left / 10 * 9;
         if is_in_time && latency > self.latency_max(now) {
             self.slowest = Some((now, latency));
         }

@@ -18,14 +18,14 @@ fn batch() -> Cost {
 }
 
 fn fill(admission: &Admission) -> Vec<Ticket> {
-    std::iter::from_fn(|| admission.try_admit(batch(), TIMEOUT)).take(1000).collect()
+    std::iter::from_fn(|| admission.try_admit(None, batch(), TIMEOUT)).take(1000).collect()
 }
 
 /// Runs 300 concurrent batches. Returns their total time, and the longest time after an admission.
 async fn run_burst(admission: &Admission, work: impl AsyncFn()) -> (Duration, Duration) {
     let began = Instant::now();
     let request = async |_| {
-        let _ticket = admission.admit(batch(), TIMEOUT).await;
+        let _ticket = admission.admit(None, batch(), TIMEOUT).await;
         let started = Instant::now();
         work().await;
         started.elapsed()
@@ -72,10 +72,10 @@ async fn a_request_that_would_miss_its_deadline_is_passed_over() {
     let admission = small_node();
     let running = fill(&admission);
 
-    let mut older = Box::pin(admission.admit(batch(), TIMEOUT));
+    let mut older = Box::pin(admission.admit(None, batch(), TIMEOUT));
     assert!((&mut older).now_or_never().is_none());
     sleep(Duration::from_millis(1900)).await;
-    let mut newer = Box::pin(admission.admit(batch(), TIMEOUT));
+    let mut newer = Box::pin(admission.admit(None, batch(), TIMEOUT));
     assert!((&mut newer).now_or_never().is_none());
 
     drop(running);
@@ -89,7 +89,7 @@ fn transfer() -> Cost {
 }
 
 fn fill_with_transfers(admission: &Admission, timeout: Duration) -> Vec<Ticket> {
-    std::iter::from_fn(|| admission.try_admit(transfer(), timeout)).take(1000).collect()
+    std::iter::from_fn(|| admission.try_admit(None, transfer(), timeout)).take(1000).collect()
 }
 
 #[tokio::test]
@@ -99,10 +99,10 @@ async fn a_small_request_that_would_miss_its_short_deadline_is_passed_over() {
     let admission = small_node();
     let mut running = fill_with_transfers(&admission, timeout);
 
-    let mut older = Box::pin(admission.admit(transfer(), timeout));
+    let mut older = Box::pin(admission.admit(None, transfer(), timeout));
     assert!((&mut older).now_or_never().is_none());
     sleep(Duration::from_millis(130)).await;
-    let mut newer = Box::pin(admission.admit(transfer(), timeout));
+    let mut newer = Box::pin(admission.admit(None, transfer(), timeout));
     assert!((&mut newer).now_or_never().is_none());
 
     running.pop();
@@ -116,7 +116,7 @@ async fn small_requests_may_take_longer_than_bulk_work() {
     let _clock = TestClock::fast_forward();
     let admission = small_node();
     let work = async || {
-        let _ticket = admission.admit(transfer(), TIMEOUT).await;
+        let _ticket = admission.admit(None, transfer(), TIMEOUT).await;
         sleep(3 * BULK_DELAY).await;
     };
 
@@ -149,7 +149,7 @@ async fn a_full_lane_delays_no_request_of_another_kind_or_size() {
     for cost in
         [Cost::new(Kind::Batch, 3, 0), Cost::new(Kind::Batch, 100, 0), Cost::of_listing(1000, 16)]
     {
-        assert!(admission.try_admit(cost, TIMEOUT).is_some(), "{cost:?}");
+        assert!(admission.try_admit(None, cost, TIMEOUT).is_some(), "{cost:?}");
     }
 }
 
@@ -160,7 +160,7 @@ async fn requests_for_a_sick_partition_leave_the_window_and_keep_a_share_of_the_
     let admission = small_node();
     let mut waiting = Vec::new();
     for _ in 0..100 {
-        let ticket = admission.try_admit(batch(), TIMEOUT).unwrap();
+        let ticket = admission.try_admit(None, batch(), TIMEOUT).unwrap();
         ticket.run(async { note_waiting() }).await;
         if ticket.run(async { may_wait_in_outage() }).await {
             waiting.push(ticket);
@@ -187,7 +187,7 @@ async fn slow_requests_are_not_taken_for_stuck_ones() {
 
         sleep(AGE_MAX * 3 / 2).await;
         admission.tick(LOCAL);
-        assert_eq!(admission.try_admit(batch(), TIMEOUT).is_some(), is_stuck, "{latency:?}");
+        assert_eq!(admission.try_admit(None, batch(), TIMEOUT).is_some(), is_stuck, "{latency:?}");
     }
 }
 
@@ -204,7 +204,7 @@ async fn stuck_requests_stop_counting_until_they_fill_the_memory() {
     }
     assert_eq!(stuck.len(), 17);
 
-    let mut next = Box::pin(admission.admit(batch(), TIMEOUT));
+    let mut next = Box::pin(admission.admit(None, batch(), TIMEOUT));
     assert!((&mut next).now_or_never().is_none());
     stuck.pop();
     assert!(next.now_or_never().is_some());
@@ -216,7 +216,7 @@ async fn parts_and_cancelled_waiters_leave_nothing_behind() {
 
     let admission = small_node();
     let running = fill(&admission);
-    assert!(admission.admit(batch(), TIMEOUT).now_or_never().is_none());
+    assert!(admission.admit(None, batch(), TIMEOUT).now_or_never().is_none());
 
     let part = running[0].split(1, 3);
     drop(running);
@@ -227,4 +227,79 @@ async fn parts_and_cancelled_waiters_leave_nothing_behind() {
     assert_eq!(admission.0.memory.used(), 0);
     assert_eq!(admission.waiting(), 0);
     assert_eq!(fill(&admission).len(), 2);
+}
+
+fn token(number: u64) -> Client {
+    Some(AccessTokenId(number))
+}
+
+#[tokio::test]
+async fn a_request_counts_only_while_it_runs_or_calls_a_disk_or_a_peer() {
+    let _clock = TestClock::fast_forward();
+    let admission = small_node();
+    let has_room = || {
+        let state = admission.0.state.lock();
+        admission.fits(&state, None, batch(), TIMEOUT)
+    };
+
+    let mut running = fill(&admission);
+    let quota = Semaphore::new(0);
+    let peer = Semaphore::new(0);
+    let mut request = Box::pin(running.pop().unwrap().run(async {
+        let _share = quota.acquire().await;
+        let _working = working();
+        let _response = peer.acquire().await;
+    }));
+    assert!(!has_room(), "it has not started");
+
+    assert!((&mut request).now_or_never().is_none());
+    assert!(has_room(), "it waits for its quota");
+
+    sleep(AGE_MAX / 4 * 3).await;
+    quota.add_permits(1);
+    assert!((&mut request).now_or_never().is_none());
+    assert!(!has_room(), "it waits for a peer");
+
+    peer.add_permits(1);
+    request.await;
+    let state = admission.0.state.lock();
+    let latency = state.lanes[&batch().class()].latency_max(Instant::now());
+    assert!(latency < BULK_DELAY, "the wait for the quota counts: {latency:?}");
+}
+
+#[tokio::test]
+async fn tokens_take_turns_however_many_requests_each_has_queued() {
+    let _clock = TestClock::fast_forward();
+    let admission = small_node();
+    let running = fill(&admission);
+
+    let order = Mutex::new(Vec::new());
+    let request = async |number| {
+        let _ticket = admission.admit(token(number), batch(), TIMEOUT).await;
+        order.lock().push(number);
+        sleep(2 * BULK_DELAY).await;
+    };
+    let requests = join_all([1, 1, 1, 1, 1, 1, 2, 2].map(request));
+    tokio::join!(biased; requests, async { drop(running) });
+
+    assert_eq!(order.lock().iter().take(4).filter(|number| **number == 2).count(), 2);
+}
+
+#[tokio::test]
+async fn one_tokens_waiting_requests_leave_memory_for_another_token() {
+    let _clock = TestClock::fast_forward();
+    let admission = small_node();
+    let mut waiting = Vec::new();
+    let mut add_waiting = |client| {
+        let tickets = std::iter::from_fn(|| admission.try_admit(client, batch(), TIMEOUT));
+        let before = waiting.len();
+        for ticket in tickets {
+            let mut request = Box::pin(ticket.run(std::future::pending::<()>()));
+            assert!((&mut request).now_or_never().is_none());
+            waiting.push(request);
+        }
+        waiting.len() - before
+    };
+
+    assert_eq!([1, 2, 1].map(|number| add_waiting(token(number))), [17, 6, 0]);
 }

@@ -2,16 +2,22 @@
 //!
 //! The ticket is the context of all calls that the request makes, so the router finds it with the free
 //! functions here. For a single request, which has no ticket, they do nothing.
+//!
+//! A request counts in its window only while it is active: it runs, or holds a [`Working`] guard for a call
+//! to a disk or a peer. Any other wait, as for a latch, a quota or a client, pauses it.
 
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
+use std::pin::Pin;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use pin_project_lite::pin_project;
 use retry::RequestId;
 
-use super::Admission;
 use super::cost::{Class, Size};
+use super::{Admission, Client};
 use crate::runtime::memory::Permit;
 
 tokio::task_local! {
@@ -32,6 +38,7 @@ struct Part {
 pub(super) struct AdmittedRequest {
     pub admission: Admission,
     pub class: Class,
+    pub client: Client,
     pub id: RequestId,
     pub started: Instant,
     /// The time from the start to the deadline.
@@ -40,6 +47,92 @@ pub(super) struct AdmittedRequest {
     pub memory: Permit,
     /// Set once the request meets an unavailable partition. `None` if it may not wait for that.
     pub outage_memory: OnceLock<Option<Permit>>,
+    pub activity: Activity,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Activity {
+    /// The number of [`Working`] guards.
+    guards: AtomicUsize,
+    may_be_paused: AtomicBool,
+    paused_micros: AtomicU64,
+}
+
+/// Keeps a request in its window while it waits.
+#[must_use]
+pub struct Working(Option<Arc<AdmittedRequest>>);
+
+pin_project! {
+    /// Pauses a request when its future waits without a guard.
+    struct Metered<F> {
+        #[pin]
+        work: F,
+        request: Option<Arc<AdmittedRequest>>,
+        // A task that has not started yet waits for the CPU.
+        starting: Option<Working>,
+    }
+}
+
+impl<F: Future> Future for Metered<F> {
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let this = self.project();
+        let Some(request) = this.request else { return this.work.poll(context) };
+
+        let running = this.starting.take().unwrap_or_else(|| Working::new(request));
+        let polled = this.work.poll(context);
+        drop(running);
+
+        if polled.is_pending() && request.is_idle() {
+            request.activity.may_be_paused.store(true, SeqCst);
+            request.update_window();
+        }
+        polled
+    }
+}
+
+impl Working {
+    fn new(request: &Arc<AdmittedRequest>) -> Self {
+        let Activity { guards, may_be_paused, .. } = &request.activity;
+        if guards.fetch_add(1, SeqCst) == 0 && may_be_paused.swap(false, SeqCst) {
+            request.update_window();
+        }
+        Self(Some(Arc::clone(request)))
+    }
+}
+
+impl Drop for Working {
+    fn drop(&mut self) {
+        if let Some(request) = &self.0 {
+            request.activity.guards.fetch_sub(1, SeqCst);
+        }
+    }
+}
+
+impl AdmittedRequest {
+    /// Returns the time since the start, without the pauses.
+    pub fn latency(&self, now: Instant) -> Duration {
+        let paused = Duration::from_micros(self.activity.paused_micros.load(Relaxed));
+        (now - self.started).saturating_sub(paused)
+    }
+
+    fn is_idle(&self) -> bool {
+        self.activity.guards.load(SeqCst) == 0
+    }
+
+    /// Pauses or resumes the request. Another thread may be doing the opposite, so this decides under
+    /// the lock.
+    fn update_window(&self) {
+        self.admission.update(self.class, |lane| {
+            let now = Instant::now();
+            if self.is_idle() {
+                return lane.window.pause(self.id, now);
+            }
+            let pause = lane.window.resume(self.id, now);
+            self.activity.paused_micros.fetch_add(pause.as_micros() as u64, Relaxed);
+        });
+    }
 }
 
 impl Ticket {
@@ -65,7 +158,10 @@ impl Ticket {
         ticket: Option<Self>,
         work: F,
     ) -> impl Future<Output = F::Output> {
-        CURRENT.scope(ticket, work)
+        let part = ticket.as_ref().and_then(|ticket| ticket.0.as_ref());
+        let request = part.map(|part| Arc::clone(&part.request));
+        let starting = request.as_ref().map(Working::new);
+        CURRENT.scope(ticket, Metered { work, request, starting })
     }
 
     /// Moves the work of `operations` out of the `remaining` operations to a ticket of its own, which
@@ -96,8 +192,17 @@ pub fn time_allowed() -> Duration {
     part.request.time_allowed
 }
 
-/// Takes the current request out of its window, because it waits for a leader or a lock, and delays no
-/// other work. It keeps its memory.
+/// Returns a guard for a call to a disk or a peer.
+pub fn working() -> Working {
+    let guard = CURRENT.try_with(|ticket| match ticket {
+        Some(Ticket(Some(part))) => Working::new(&part.request),
+        Some(Ticket(None)) | None => Working(None),
+    });
+    guard.unwrap_or(Working(None))
+}
+
+/// Takes the current request out of its window for good, because its calls wait for a leader or for a lock
+/// on another node, and delay no other work. It keeps its memory.
 pub fn note_waiting() {
     let Some(Ticket(Some(part))) = Ticket::current() else { return };
     let AdmittedRequest { admission, class, id, .. } = &*part.request;
@@ -140,7 +245,8 @@ impl Drop for Part {
 
 impl Drop for AdmittedRequest {
     fn drop(&mut self) {
+        let bytes = self.memory.bytes();
         self.memory.shrink_to(0);
-        self.admission.update(self.class, |lane| lane.admitted -= 1);
+        self.admission.change(|state| state.release(self.class, self.client, bytes));
     }
 }

@@ -6,6 +6,7 @@ use kvcore::Overload;
 use tokio::time::sleep_until;
 
 use super::accept::signaled;
+use super::auth::Caller;
 use super::rejection::{ApiError, overloaded, request_rejection};
 use super::state::Frontend;
 use crate::admission::{Cost, Kind, Ticket};
@@ -19,13 +20,14 @@ impl Frontend {
     /// The request could not start within half of its timeout.
     pub async fn admit(
         &self,
+        caller: &Caller,
         cost: Cost,
         received_at: Instant,
         deadline: Instant,
     ) -> Result<Ticket, ApiError> {
         let now = Instant::now();
         let timeout = deadline.saturating_duration_since(now);
-        if let Some(ticket) = self.admission().try_admit(cost, timeout) {
+        if let Some(ticket) = self.admission().try_admit(caller.token_id(), cost, timeout) {
             return Ok(ticket);
         }
 
@@ -37,7 +39,7 @@ impl Frontend {
         let start_by = (received_at + timeout / 2).max(now + timeout / 10);
         tokio::select! {
             biased;
-            ticket = self.admission().admit(cost, timeout) => Ok(ticket),
+            ticket = self.admission().admit(caller.token_id(), cost, timeout) => Ok(ticket),
             () = sleep_until(start_by.into()) => Err(reject(cost, Overload::Admission)),
             () = signaled(self.stopping()) => Err(request_rejection(RequestError::ShuttingDown, None)),
         }

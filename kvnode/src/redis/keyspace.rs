@@ -187,7 +187,8 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
     let deadline = Keys::new(frontend, caller).options.deadline;
     let now_ms = frontend.service().clock_ms();
 
-    let admitted = frontend.admit(Cost::of_listing(PAGE_KEYS_MAX, 1), Instant::now(), deadline);
+    let admitted =
+        frontend.admit(caller, Cost::of_listing(PAGE_KEYS_MAX, 1), Instant::now(), deadline);
     let ticket = admitted.await.map_err(api_error_reply)?;
 
     let ignores_versions =

@@ -31,6 +31,7 @@ use self::read_set::{OutOfMemory, ReadSet};
 use super::grouped_reads::records_of;
 use super::route::BACKOFF;
 use super::{Consistency, RequestOptions, Router};
+use crate::admission;
 use crate::replica::transactions::{Evaluation, RemoteSource};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
@@ -293,6 +294,7 @@ impl<'a> Run<'a> {
     /// Runs the commands, and serves their reads of keys that were not expected.
     async fn evaluate(&mut self) -> Result<Evaluation, Setback> {
         let router = self.router;
+        let _working = admission::working();
         let (requests, mut requested) = mpsc::unbounded_channel();
         let source = RemoteSource { known: Arc::new(self.reads.records().clone()), requests };
         let transaction = Arc::clone(&self.transaction);

@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout_at};
 use super::request::Read;
 use super::route::no_leader;
 use super::{Consistency, RequestOptions, Router};
+use crate::admission;
 use crate::replica::reads::ReadResponse;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
@@ -36,6 +37,7 @@ impl Router {
         key: Bytes,
         options: RequestOptions,
     ) -> Result<(ReadResponse, NodeId), RequestError> {
+        let _working = admission::working();
         // The sender of a shared request may have a later deadline than this caller.
         let read =
             timeout_at(options.deadline.into(), self.read_coalesced(partition, key, options));

@@ -54,6 +54,7 @@ use kvcore::{GroupId, LogIndex};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Placement};
 use tokio::sync::Semaphore;
 
+use crate::admission;
 use crate::identity::local::LocalNode;
 use crate::rate_limits::RatesByPrefix;
 use crate::replica::reads::ReadResponse;
@@ -364,6 +365,7 @@ impl Router {
             (Some(response), _) => response,
             // The value is not in memory, but the local disk is still closer than another node.
             (None, Consistency::Stale) => {
+                let _working = admission::working();
                 Box::pin(self.store.read(partition, key, consistency, options.deadline)).await
             }
             (None, Consistency::Linearizable) => return None,

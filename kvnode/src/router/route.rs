@@ -236,6 +236,11 @@ impl<'a, Q: Request> Routing<'a, Q> {
         rejection: Rejection,
         attempt_deadline: Instant,
     ) -> Next {
+        // The leader has made this attempt wait for the lock, and will do so with the next.
+        if let Rejection::Locked { .. } = rejection {
+            admission::note_waiting();
+        }
+
         match rejection {
             // A node that cannot read its store is about to hand over leadership, so try another
             // replica.
@@ -272,10 +277,7 @@ impl<'a, Q: Request> Routing<'a, Q> {
         let bytes = self.request.bytes();
 
         match self.lock_wait.next_attempt(self.router, lock, bytes, self.options.deadline) {
-            Ok(time) => {
-                admission::note_waiting();
-                Next::RepeatAt(time)
-            }
+            Ok(time) => Next::RepeatAt(time),
             Err(error) => Next::Fail(error),
         }
     }
@@ -326,6 +328,7 @@ impl Router {
         request: Q,
         options: RequestOptions,
     ) -> Result<(Q::Response, NodeId), RequestError> {
+        let _working = admission::working();
         let mut routing = Routing::new(self, group, &request, options);
 
         match routing.try_candidates().await {

@@ -121,6 +121,7 @@ impl Router {
         skipped: &BTreeSet<PartitionId>,
         deadline: Instant,
     ) -> Result<KeyPage, RequestError> {
+        let _working = admission::working();
         let pool = self.store.core.memory().pool(Purpose::Scans);
         for (permits, is_large) in [(&self.scans, false), (&self.large_scans, true)] {
             let is_contended = is_large || permits.available_permits() == 0;

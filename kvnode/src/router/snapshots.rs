@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 
 use super::Router;
 use super::request::Request;
+use crate::admission;
 use crate::observability::clients::trace::{Phase, Timer};
 use crate::replica::serve::HomeQuery;
 use crate::replica::store::LocalStore;
@@ -118,6 +119,7 @@ impl Router {
             return responses;
         }
 
+        let _working = admission::working();
         let read = |(node, indexes): (NodeId, Vec<usize>)| {
             let batch = indexes.iter().map(|index| requests[*index].clone()).collect();
             async move { (indexes, self.read_on(node, batch, deadline).await) }
@@ -147,6 +149,8 @@ impl Router {
                 ));
             }
         }
+
+        let _working = admission::working();
         join_all(calls).await;
     }
 

@@ -25,6 +25,7 @@ use placement::PartitionId;
 use tokio::sync::mpsc::Receiver;
 
 use crate::admission::{self, Cost};
+use crate::frontend::auth::Caller;
 use crate::frontend::rejection::{
     ApiError, body_rejection, not_initialised, reject, request_rejection,
 };
@@ -165,6 +166,7 @@ pub async fn restore(
     State(app): State<Arc<App>>,
     Deadline(deadline): Deadline,
     Params(RestoreParams { above }): Params<RestoreParams>,
+    caller: Caller,
     request: Request,
 ) -> Result<StatusCode, ApiError> {
     app.require_level(Level::BACKUPS_AND_MIRRORS, "restoring a backup")?;
@@ -180,7 +182,7 @@ pub async fn restore(
     let bytes = buffered.bytes.len();
     let operations = (bytes / RECORD_BYTES_MIN).min(RESTORE_OPERATIONS_MAX);
     let cost = Cost::new(admission::Kind::Restore, operations, bytes);
-    let ticket = app.admit(cost, received_at, deadline).await?;
+    let ticket = app.admit(&caller, cost, received_at, deadline).await?;
 
     let records = parse_records(buffered.bytes.clone()).ok_or_else(|| {
         reject(

@@ -83,6 +83,7 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
         }
         let idempotency_key = parse_idempotency_key(app, headers)?;
         let has_ttl_header = headers.contains_key(KV_TTL);
+        let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
         let received_at = Instant::now();
         let Deadline(deadline) = Deadline::of(headers, app.limits())?;
 
@@ -94,7 +95,7 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
         // Parsing comes after the admission, so that a waiting or rejected request costs little.
         let cost = |operations| Cost::new(T::KIND, operations, body.bytes());
         let expected = count_operations(&bytes);
-        let mut ticket = app.admit(cost(expected), received_at, deadline).await?;
+        let mut ticket = app.admit(&caller, cost(expected), received_at, deadline).await?;
 
         let request: T = parse_offloaded(app, bytes).await?;
         let actual = request.operations().len();
@@ -105,7 +106,7 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
 
         if actual > expected {
             drop(ticket);
-            ticket = app.admit(cost(actual), received_at, deadline).await?;
+            ticket = app.admit(&caller, cost(actual), received_at, deadline).await?;
         }
 
         Ok(Self { request, idempotency_key, has_ttl_header, body, ticket, deadline })

@@ -131,7 +131,7 @@ pub async fn scan(
     let order = if key_tag(&range.prefix).is_some() { ScanOrder::Key } else { params.order };
 
     trace::update(|trace| trace.key = Some(range.prefix.clone()));
-    let ticket = app.admit(cost(&app, &range, order), Instant::now(), deadline).await?;
+    let ticket = app.admit(&caller, cost(&app, &range, order), Instant::now(), deadline).await?;
     let quota = &app.quotas_of(&extensions).responses;
     let memory = ResponseMemory::new(quota, app.limits(), 1, deadline);
     let read = || app.service().list(range.clone(), order, skipped.clone(), deadline);

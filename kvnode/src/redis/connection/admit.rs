@@ -67,8 +67,9 @@ impl Connection {
         }
 
         let frontend = &self.server.frontend;
+        let caller = self.caller();
         let timeout = frontend.limits().request_timeout;
-        if let Some(ticket) = frontend.admission().try_admit(cost, timeout) {
+        if let Some(ticket) = frontend.admission().try_admit(caller.token_id(), cost, timeout) {
             return Ok((call, ticket));
         }
 
@@ -78,9 +79,9 @@ impl Connection {
         let now = Instant::now();
         let admitted = async {
             if is_pipelined {
-                Ok(frontend.admission().admit(cost, timeout).await)
+                Ok(frontend.admission().admit(caller.token_id(), cost, timeout).await)
             } else {
-                frontend.admit(cost, now, now + timeout).await
+                frontend.admit(&caller, cost, now, now + timeout).await
             }
         };
         self.running = 1;
@@ -107,7 +108,8 @@ impl Connection {
 
         let frontend = &self.server.frontend;
         let cost = Cost::new(Kind::Pipeline, run.concurrency() * OPERATIONS_PER_CALL, 0);
-        let admitted = frontend.admission().admit(cost, frontend.limits().request_timeout);
+        let client = self.caller().token_id();
+        let admitted = frontend.admission().admit(client, cost, frontend.limits().request_timeout);
         self.socket.during(pin!(admitted)).await
     }
 

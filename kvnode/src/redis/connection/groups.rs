@@ -31,7 +31,11 @@ impl Connection {
 
         self.running = 1;
         let cost = Cost::new(Kind::Pipeline, group.commands.len(), 0);
-        let admitted = frontend.admission().admit(cost, frontend.limits().request_timeout);
+        let admitted = frontend.admission().admit(
+            client.caller.token_id(),
+            cost,
+            frontend.limits().request_timeout,
+        );
         let ticket = self.socket.during(pin!(admitted)).await;
         let admitted_at = Instant::now();
         self.running = 0;

@@ -37,6 +37,10 @@ const PARTITIONS_PER_TIMEOUT: usize = 200;
 /// in each participant, so transactions that are merely slow must not add that to a busy cluster.
 const RENEWAL_PERCENT: u32 = 70;
 
+/// A larger transaction takes a latch even if it has one participant. A wait on that leader would count
+/// as load on this node.
+const UNLATCHED_OPERATIONS_MAX: usize = 16;
+
 /// A coordinator's outcome, with the reservation that it has acquired.
 type Response<C> = Result<(Outcome, Option<ReservationGuard<C>>), <C as Cluster>::Error>;
 
@@ -211,7 +215,9 @@ impl<C: Cluster> Run<'_, C> {
     /// if too little time remains.
     async fn acquire_latch(&mut self) -> bool {
         let cluster = &**self.cluster;
-        if !self.coordinator.has_several_participants() || cluster.level() < Level::WOUND_WAIT {
+        let is_wide = self.coordinator.has_several_participants()
+            || self.coordinator.keys().count() > UNLATCHED_OPERATIONS_MAX;
+        if !is_wide || cluster.level() < Level::WOUND_WAIT {
             return true;
         }
         let keys = self.coordinator.keys_to_lock().map(lock_hash).collect();

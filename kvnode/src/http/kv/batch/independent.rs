@@ -82,7 +82,7 @@ pub(super) async fn execute(
         running.push(Box::pin(ticket.run(batch.execute_part(part))));
     }
 
-    join_all(running).await;
+    ticket.run(join_all(running)).await;
     batch.results.into_inner()
 }
 
