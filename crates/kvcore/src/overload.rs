@@ -62,6 +62,8 @@ pub enum Overload {
     IdempotencyKeys,
     #[error("the node is overloaded: timed out waiting behind similar requests")]
     Admission,
+    #[error("too many disk usage queries of this token are running on this node: retry later")]
+    DiskUsageQueries,
 }
 
 impl Overload {
@@ -93,6 +95,7 @@ impl Overload {
         Self::Watches,
         Self::IdempotencyKeys,
         Self::Admission,
+        Self::DiskUsageQueries,
     ];
 
     /// Returns whether a queue was full of work that is making progress, so that waiting helps.
@@ -132,6 +135,7 @@ impl Overload {
             Self::Watches => "watches",
             Self::IdempotencyKeys => "idempotency_keys",
             Self::Admission => "admission",
+            Self::DiskUsageQueries => "disk_usage_queries",
         }
     }
 }

@@ -8,24 +8,44 @@ use axum::extract::State;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvapi::ProblemCode;
 use kvapi::du::{DU_PATH, DU_TIMEOUT, DiskUsage, DiskUsageRequest, KeyGroup, LargeKey, NodeDisk};
-use kvcore::Level;
+use kvcore::cluster::AccessTokenId;
 use kvcore::report::{NodeReport, RaftRole};
+use kvcore::{Level, Overload};
+use parking_lot::Mutex;
 use placement::{NodeId, PartitionId};
 use storage::{Amount, Breakdown, DiskUse, UsageQuery};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::cluster::view_and_reports;
 use crate::frontend::auth::{Caller, Permission};
-use crate::frontend::rejection::{ApiError, reject};
+use crate::frontend::rejection::{ApiError, overloaded, reject, request_rejection};
 use crate::http::kv::scan::parse_key;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 use crate::http::server::values::text_or_base64;
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
+use crate::rpc::error::RequestError;
 use crate::status;
 use crate::view::View;
 
 const GROUPS_DEFAULT: u16 = 20;
 const SEPARATORS_MAX: usize = 16;
+/// Every node runs one query at a time, so more would only delay those of other tokens.
+const QUERIES_PER_TOKEN_MAX: usize = 2;
+
+/// Limits the queries that each token has in progress.
+#[derive(Debug, Default)]
+pub(crate) struct QuerySlots(Mutex<BTreeMap<Option<AccessTokenId>, Arc<Semaphore>>>);
+
+impl QuerySlots {
+    fn try_acquire(&self, caller: &Caller) -> Option<OwnedSemaphorePermit> {
+        let mut slots = self.0.lock();
+        slots.retain(|_, slots| Arc::strong_count(slots) > 1);
+
+        let new = || Arc::new(Semaphore::new(QUERIES_PER_TOKEN_MAX));
+        Arc::clone(slots.entry(caller.token_id()).or_insert_with(new)).try_acquire_owned().ok()
+    }
+}
 
 /// Add up keys and bytes by prefix or by tag.
 ///
@@ -51,6 +71,23 @@ pub async fn disk_usage(
         .map_err(|error| error.into_problem().with_hint(hint))?;
     app.require_level(Level::DIAGNOSTICS, "adding up keys by prefix")?;
 
+    // The other nodes continue if the client disconnects, so the slot must outlast the request too.
+    let slot = app.usage_queries.try_acquire(&caller);
+    let slot = slot.ok_or_else(|| overloaded(Overload::DiskUsageQueries))?;
+    let measured = tokio::spawn(async move {
+        let _slot = slot;
+        measure(&app, &caller, query, limit, deadline).await
+    });
+    measured.await.map_err(|_| request_rejection(RequestError::ShuttingDown, None))?.map(Json)
+}
+
+async fn measure(
+    app: &App,
+    caller: &Caller,
+    query: UsageQuery,
+    limit: usize,
+    deadline: Instant,
+) -> Result<DiskUsage, ApiError> {
     let (view, reports) = view_and_reports(app.admin(), deadline).await?;
     let mut usage = DiskUsage::default();
     let mut assigned: BTreeMap<NodeId, Vec<PartitionId>> =
@@ -92,7 +129,7 @@ pub async fn disk_usage(
     usage.silent =
         status::words::sorted(silent.into_iter().map(|node| status::plans::name_of(&view, *node)));
     usage.nodes.sort_by(|one, other| one.node.cmp(&other.node));
-    Ok(Json(usage))
+    Ok(usage)
 }
 
 fn parse(request: DiskUsageRequest) -> Result<UsageQuery, ApiError> {
@@ -140,4 +177,20 @@ fn node_disk(view: &View, node: NodeId, report: &NodeReport, used: DiskUse) -> N
     let live = [disk.data, disk.extra_replicas, disk.events, disk.idempotency, disk.expiry_index];
     disk.garbage = live.into_iter().fold(used.replicas, u64::saturating_sub);
     disk
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_gets_a_third_slot_only_after_a_query_has_ended() {
+        let slots = QuerySlots::default();
+        let acquire = || slots.try_acquire(&Caller::Unrestricted);
+        let [first, second, third] = [(); 3].map(|()| acquire());
+        assert!(first.is_some() && second.is_some() && third.is_none());
+
+        drop(first);
+        assert!(acquire().is_some());
+    }
 }

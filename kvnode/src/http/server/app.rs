@@ -18,6 +18,7 @@ use crate::frontend::quotas::Quotas;
 use crate::frontend::rejection::ApiError;
 use crate::frontend::state::Frontend;
 use crate::http::admin::balance::BalanceCache;
+use crate::http::admin::du::QuerySlots;
 use crate::http::admin::ui;
 use crate::http::kv::ring::RenderedRing;
 use crate::service::{AdminService, SeedErrors};
@@ -31,6 +32,7 @@ pub struct App {
     pub(crate) rendered_ring: RenderedRing,
     pub(crate) cluster_cache: ui::ClusterCache,
     pub(crate) balance_cache: BalanceCache,
+    pub(crate) usage_queries: QuerySlots,
     pub(super) offload: Offload,
     pub(super) security: HttpSecurity,
 }
@@ -66,6 +68,7 @@ impl App {
             rendered_ring: RenderedRing::default(),
             cluster_cache: ui::ClusterCache::default(),
             balance_cache: BalanceCache::default(),
+            usage_queries: QuerySlots::default(),
             offload: Offload::new(),
             security: HttpSecurity::default(),
         }
