@@ -231,6 +231,12 @@ impl Level {
     /// A damaged replica can be rebuilt from the readable rows of several replicas.
     pub const MERGED_REBUILDS: Self = Self(18);
 
+    /// A plan inherits no eviction of a node in maintenance, and its other changes are staged again if an
+    /// evicted node returns.
+    pub const RESTAGED_PLANS: Self = Self(18);
+    /// Nodes with full disks are the last choice for group 0's voters.
+    pub const VOTERS_WITH_SPACE: Self = Self(18);
+
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::RESUMED_COMPARISONS;
 

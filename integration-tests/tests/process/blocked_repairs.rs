@@ -108,7 +108,9 @@ async fn check_superseding(command: fn(&str) -> String) -> anyhow::Result<()> {
     eventually(&cluster, "check", 1, "add a spare: `kvctl join n7 --now`").await?;
     expect(&cluster, "status", 0, "supersedes plan 1 and evicts its dead nodes").await?;
 
-    expect(&cluster, &command(dead[0]), 0, "supersedes the blocked repair (plan 1)").await?;
+    let review =
+        expect(&cluster, &command(dead[0]), 0, "supersedes the blocked repair (plan 1)").await?;
+    ensure!(review.contains("ignores the throttle"), "{review}");
     wait_check(&cluster, PLAN_DEADLINE).await?;
     expect(&cluster, &format!("remove {} --yes", dead[0]), 0, "removed").await?;
 

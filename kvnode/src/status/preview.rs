@@ -126,19 +126,21 @@ fn bypassed_nodes(view: &View, prepared: &Prepared) -> Option<Remark> {
     })
 }
 
-/// Names the changes that a plan inherits from the blocked repair.
+/// Says what a plan takes over from the blocked repair.
 fn supersedes_repair(view: &View, plan: &RingPlan) -> Option<Remark> {
     let repair = view.state.blocked_repair()?.id;
     let inherited = plan.changes.iter().filter(|planned| !view.state.draft.contains(planned));
     let inherited = sorted(inherited.map(|inherited| change(view, inherited)));
 
-    (!inherited.is_empty()).then(|| Remark {
-        code: "supersedes-repair".to_owned(),
-        detail: format!(
-            "this plan supersedes the blocked repair (plan {repair}), so it will {}. It evicts dead nodes for good, and cannot be rolled back",
-            all_of(inherited)
-        ),
-    })
+    let mut detail = format!("this plan supersedes the blocked repair (plan {repair})");
+    if !inherited.is_empty() {
+        detail += &format!(", so it will {}", all_of(inherited));
+    }
+    if plan.changes.iter().any(|change| change.lost().is_some()) {
+        detail +=
+            ". It evicts dead nodes for good, ignores the throttle, and cannot be rolled back";
+    }
+    Some(Remark { code: "supersedes-repair".to_owned(), detail })
 }
 
 /// Warns if the membership service, with this many voters, tolerates fewer failures than the data.

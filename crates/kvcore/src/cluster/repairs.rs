@@ -80,14 +80,18 @@ impl ClusterState {
     }
 
     /// Returns the changes of a plan for `draft`. If a repair is blocked, the plan supersedes it, and so
-    /// must evict its nodes too. It then also evicts the nodes in `overdue`.
+    /// must evict its nodes too. It then also evicts the nodes in `overdue`. A node in maintenance is
+    /// evicted only if the draft names it.
     #[must_use]
     pub fn with_blocked_repair(&self, draft: &[Change], overdue: &BTreeSet<NodeId>) -> Vec<Change> {
         let Some(repair) = self.blocked_repair().filter(|_| !draft.is_empty() && !is_repair(draft))
         else {
             return draft.to_vec();
         };
-        let lost: BTreeSet<NodeId> = repair.lost().chain(overdue.iter().copied()).collect();
+        let is_in_draft =
+            |node: &NodeId| draft.iter().flat_map(Change::nodes).any(|it| it == *node);
+        let mut lost: BTreeSet<NodeId> = repair.lost().chain(overdue.iter().copied()).collect();
+        lost.retain(|node| !self.is_spared(*node) || is_in_draft(node));
 
         let mut changes: Vec<Change> =
             draft.iter().map(|change| as_eviction(change, &lost)).collect();
@@ -99,6 +103,13 @@ impl ClusterState {
             }
         }
         changes
+    }
+
+    /// Returns whether a node is exempt from the evictions that a plan inherits.
+    pub(crate) fn is_spared(&self, node: NodeId) -> bool {
+        self.level >= Level::RESTAGED_PLANS
+            && self.maintenance.contains(&node)
+            && !self.is_evicted(node)
     }
 
     /// Returns the change that evicts a node. The node's replacement is the node that the unpublished plan

@@ -140,6 +140,7 @@ impl ClusterState {
         let moving = self.plans.iter().filter(|plan| plan.is_moving()).flat_map(|it| &it.changes);
         let mut changes: Vec<Change> = moving.filter(|it| it.lost().is_some()).cloned().collect();
         changes.retain(|it| it.nodes().all(|node| (Some(node) == it.lost()) == self.is_down(node)));
+        changes.retain(|it| it.lost().is_none_or(|node| !self.is_spared(node)));
         let mut evicted = self.evicted_members();
         evicted.retain(|node| changes.iter().all(|change| change.lost() != Some(*node)));
         changes.extend(evicted.into_iter().map(Change::Remove));

@@ -10,6 +10,7 @@ use super::progress::abort;
 use crate::cluster::command::{ClusterOutcome, ClusterRejection, PlanProposal};
 use crate::cluster::rules::check_lost_nodes_are_down;
 use crate::cluster::state::ClusterState;
+use crate::level::Level;
 
 /// Adds changes to the draft atomically.
 pub(crate) fn stage_changes(state: &mut ClusterState, changes: Vec<Change>) -> Applied {
@@ -42,7 +43,9 @@ pub(super) fn supersede_moving(
 
         let unaffected = |change: &&Change| outlives(change, &proposal.changes);
         let plan = state.plan(id).expect("it was found above");
-        restaged.extend(plan.changes.iter().filter(unaffected).cloned());
+        let is_spared = |change: &&Change| change.lost().is_some_and(|node| state.is_spared(node));
+        restaged
+            .extend(plan.changes.iter().filter(unaffected).filter(|it| !is_spared(it)).cloned());
     }
     restaged
 }
@@ -56,6 +59,18 @@ pub(super) fn restage_for_repair(
 ) {
     state.draft.retain(|change| outlives(change, repair));
     restage(state, restaged);
+}
+
+/// Stages the other changes of a plan that was aborted because a node that it evicts has returned.
+pub(super) fn restage_after_return(state: &mut ClusterState, id: PlanId) {
+    let Some(plan) = state.plan(id).filter(|_| state.level >= Level::RESTAGED_PLANS) else {
+        return;
+    };
+    let (evictions, mut others): (Vec<_>, Vec<_>) =
+        plan.changes.iter().cloned().partition(|change| change.lost().is_some());
+
+    others.retain(|change| outlives(change, &evictions));
+    restage(state, others);
 }
 
 /// Updates the draft for a direct plan. Only the changes that the plan makes itself leave the draft.

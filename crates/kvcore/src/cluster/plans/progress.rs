@@ -8,6 +8,7 @@ use placement::{NodeId, PartitionId};
 
 use super::Applied;
 use super::departures::record_departure;
+use super::draft::restage_after_return;
 use crate::cluster::command::{ClusterOutcome, ClusterRejection};
 use crate::cluster::state::ClusterState;
 
@@ -40,6 +41,9 @@ pub(crate) fn advance(
             abort(state, id.plan, &reason, at_ms);
             if matches!(reason, AbortReason::Mismatch { .. }) {
                 invalidate_gates(state, partition);
+            }
+            if matches!(reason, AbortReason::Returned(_)) {
+                restage_after_return(state, id.plan);
             }
         }
     }

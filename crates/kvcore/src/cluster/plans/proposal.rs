@@ -50,7 +50,9 @@ fn supersedes(state: &ClusterState, proposal: &PlanProposal) -> bool {
 
     is_repair(&proposal.changes)
         || (proposal.kind == PlanKind::Repair && state.level >= Level::RESTRICTED_PLANS)
-        || state.blocked_repair().is_some_and(|repair| repair.lost().all(evicts))
+        || state
+            .blocked_repair()
+            .is_some_and(|repair| repair.lost().all(|node| evicts(node) || state.is_spared(node)))
 }
 
 /// Checks that an operator's proposal has the staged changes, and no others but a blocked repair's.

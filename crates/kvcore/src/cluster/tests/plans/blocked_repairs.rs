@@ -5,6 +5,7 @@ use std::time::Duration;
 use placement::{Hindrance, ReplicationFactor};
 
 use super::*;
+use crate::cluster::abort_obsolete_repair;
 use crate::decisions::eviction::{Attempt, Eviction, EvictionTimers};
 use crate::decisions::targets::check_detour;
 use crate::time::Time;
@@ -117,6 +118,46 @@ fn an_operators_plan_supersedes_a_blocked_repair_only_if_it_evicts_the_lost_node
 
     assert!(log.state.draft.is_empty());
     assert_eq!(log.decision_after(9), Eviction::None);
+}
+
+#[test]
+fn a_join_that_supersedes_a_repair_is_staged_again_if_the_dead_node_returns() {
+    for (level, is_staged) in [(Level::RESTRICTED_PLANS, false), (Level::RESTAGED_PLANS, true)] {
+        let (mut log, _) = blocked(6);
+        log.state.level = level;
+        let draft = [Change::Join(log.spec(11))];
+        log.stage(&draft);
+        let changes = log.state.with_blocked_repair(&draft, &BTreeSet::new());
+        let outcome = log.apply(log.proposal(&changes));
+        let ClusterOutcome::Planned(plan) = outcome else { panic!("{outcome:?}") };
+
+        log.set_health(4, Health::Up);
+        let abort = abort_obsolete_repair(&log.state, log.state.plan(plan).unwrap()).unwrap();
+        let epoch = log.state.epoch();
+        assert_eq!(
+            log.submit(ClusterCommand::Advance { epoch, moves: vec![abort], at_ms: 9 }),
+            done()
+        );
+        assert_eq!(log.state.draft == draft, is_staged);
+    }
+}
+
+#[test]
+fn a_plan_does_not_inherit_the_eviction_of_a_node_in_maintenance() {
+    let (mut log, repair) = blocked(6);
+    log.state.level = Level::RESTAGED_PLANS;
+    let draft = [Change::Join(log.spec(11))];
+    log.stage(&draft);
+    let reviewed = log.proposal(&log.state.with_blocked_repair(&draft, &BTreeSet::new()));
+
+    log.stop_for_maintenance(4);
+    assert_eq!(rejection(log.apply(reviewed)), ClusterRejection::StaleDraft);
+    assert_eq!(log.state.pending_evictions(), []);
+    assert_eq!(log.state.with_blocked_repair(&draft, &BTreeSet::new()), draft);
+
+    assert!(matches!(log.apply(log.proposal(&draft)), ClusterOutcome::Planned(_)));
+    assert!(matches!(log.phase(repair), Phase::Aborted { .. }));
+    assert_eq!(log.state.draft, []);
 }
 
 #[test]
