@@ -42,7 +42,7 @@ impl World {
             self.rejoin_nodes(number, &view);
         }
         if let Some(without) = outdated {
-            self.send_command(number, ClusterCommand::ChooseGroup0 { without });
+            self.send_command(number, ClusterCommand::ChooseGroup0 { without, full: [].into() });
         }
 
         let Eviction::Due(attempts) = eviction else { return };

@@ -76,7 +76,8 @@ impl Evictor {
             }
 
             if let Some(without) = timers.outdated_voters(&view.state, now) {
-                let command = ClusterCommand::ChooseGroup0 { without };
+                let full = self.full_nodes(&view).await;
+                let command = ClusterCommand::ChooseGroup0 { without, full };
                 // A failure is retried a second later.
                 let _ = self.router.cluster(command, Instant::now() + RESPONSE_TIMEOUT).await;
             }
@@ -99,6 +100,14 @@ impl Evictor {
             };
             self.update_alarm(&view, failure.as_ref());
         }
+    }
+
+    async fn full_nodes(&self, view: &Arc<View>) -> BTreeSet<NodeId> {
+        if view.state.level < kvcore::Level::VOTERS_WITH_SPACE {
+            return BTreeSet::new();
+        }
+        let reports = self.reporter.all(view, Instant::now() + RESPONSE_TIMEOUT).await;
+        reports.iter().filter(|(_, it)| it.free_bytes() == Some(0)).map(|(node, _)| *node).collect()
     }
 
     /// The timers start over when this node restarts, but the journal remembers when a node went down.

@@ -109,8 +109,8 @@ fn change_plans(
             Ok(ClusterOutcome::Done)
         }
         ClusterCommand::Apply(proposal) => plans::apply_proposal(state, *proposal),
-        ClusterCommand::Publish { plan, base_epoch, at_ms } => {
-            plans::publish(state, plan, base_epoch, at_ms)
+        ClusterCommand::Publish { plan, base_epoch, at_ms, full } => {
+            plans::publish(state, plan, base_epoch, at_ms, &full)
         }
         ClusterCommand::Cancel { plan, at_ms } => plans::cancel(state, plan, at_ms),
         ClusterCommand::Pause { plan, paused } => plans::pause(state, plan, paused),
@@ -125,7 +125,9 @@ fn change_plans(
         ClusterCommand::Evict(node) => plans::evict(state, node),
         ClusterCommand::Forget(node) => plans::forget(state, node),
         ClusterCommand::RetireGroup0 { epoch } => voters::retire_group0(state, epoch),
-        ClusterCommand::ChooseGroup0 { without } => voters::choose_again(state, &without),
+        ClusterCommand::ChooseGroup0 { without, full } => {
+            voters::choose_again(state, &without, &full)
+        }
         ClusterCommand::RaiseLevel { to, supported_by } => raise_level(state, to, &supported_by),
         ClusterCommand::BeginMaintenance { node, is_exclusive: true }
             if state.maintenance.contains(&node) =>

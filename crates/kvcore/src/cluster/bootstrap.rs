@@ -95,11 +95,15 @@ pub fn bootstrap_state(bootstrap: &BootstrapSpec) -> Result<ClusterState, Bootst
         next_replica += 1;
         Member { replica, node }
     };
-    let group0 =
-        group0_nodes(&nodes_and_zones(&bootstrap.initial_nodes), &[], settings.group0_voters())
-            .into_iter()
-            .map(&mut member)
-            .collect();
+    let group0 = group0_nodes(
+        &nodes_and_zones(&bootstrap.initial_nodes),
+        &[],
+        &[].into(),
+        settings.group0_voters(),
+    )
+    .into_iter()
+    .map(&mut member)
+    .collect();
     let table = Ring::new(std::sync::Arc::new(ring.clone()));
     let replicas = bootstrap
         .partition_bits

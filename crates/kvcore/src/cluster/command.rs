@@ -52,6 +52,9 @@ pub enum ClusterCommand {
         /// The epoch that the new ring replaces.
         base_epoch: Epoch,
         at_ms: u64,
+        /// The nodes that should not become voters of group 0, because their disks are full.
+        #[serde(with = "Since::<18>")]
+        full: BTreeSet<NodeId>,
     },
     /// Aborts a plan before its ring is published.
     Cancel {
@@ -99,6 +102,9 @@ pub enum ClusterCommand {
     ChooseGroup0 {
         /// Nodes that are down and should lose their vote.
         without: BTreeSet<NodeId>,
+        /// The nodes that should not become voters of group 0, because their disks are full.
+        #[serde(with = "Since::<18>")]
+        full: BTreeSet<NodeId>,
     },
     /// Restarts partitions that have permanently lost their majority, each from one surviving
     /// replica.
@@ -212,6 +218,7 @@ impl ClusterCommand {
     #[must_use]
     pub fn since(&self) -> Level {
         match self {
+            Self::Publish { full, .. } | Self::ChooseGroup0 { full, .. } if !full.is_empty() => Level::VOTERS_WITH_SPACE,
             Self::SetMaintenance { .. } | Self::ChooseGroup0 { .. } | Self::Recover { .. } => {
                 Level::REPAIRS
             }

@@ -25,10 +25,11 @@ pub fn voter_count(nodes: usize, voters: u32) -> usize {
 }
 
 /// Chooses group 0's nodes from `nodes`. Spreading over zones has the highest priority, then
-/// keeping the `current` voters, then lower node IDs.
+/// keeping the `current` voters, then avoiding `full` disks, then lower node IDs.
 pub(super) fn group0_nodes(
     nodes: &[(NodeId, Zone)],
     current: &[NodeId],
+    full: &BTreeSet<NodeId>,
     voters: u32,
 ) -> Vec<NodeId> {
     let mut chosen: Vec<&(NodeId, Zone)> = Vec::new();
@@ -37,7 +38,9 @@ pub(super) fn group0_nodes(
         let next = nodes
             .iter()
             .filter(|(node, _)| chosen.iter().all(|(other, _)| other != node))
-            .min_by_key(|(node, zone)| (in_zone(zone), !current.contains(node), *node))
+            .min_by_key(|(node, zone)| {
+                (in_zone(zone), !current.contains(node), full.contains(node), *node)
+            })
             .expect("there are at least as many nodes as voters wanted");
         chosen.push(next);
     }
@@ -46,8 +49,8 @@ pub(super) fn group0_nodes(
 
 /// Updates group 0's voters after a ring change. Voters that left the ring are replaced, by live
 /// nodes if there are enough.
-pub(super) fn choose_group0(state: &mut ClusterState) {
-    let chosen = choose_among_live(state, &BTreeSet::new()).unwrap_or_else(|| {
+pub(super) fn choose_group0(state: &mut ClusterState, full: &BTreeSet<NodeId>) {
+    let chosen = choose_among_live(state, &BTreeSet::new(), full).unwrap_or_else(|| {
         // A node that is down may return, but an evicted node cannot. Below feature level 4, both
         // are eligible.
         let may_return =
@@ -57,7 +60,7 @@ pub(super) fn choose_group0(state: &mut ClusterState) {
         let current_nodes = current(state);
         match members.is_empty() {
             true => current_nodes,
-            false => group0_nodes(&members, &current_nodes, state.settings.group0_voters()),
+            false => group0_nodes(&members, &current_nodes, full, state.settings.group0_voters()),
         }
     });
     set_voters(state, chosen);
@@ -65,13 +68,21 @@ pub(super) fn choose_group0(state: &mut ClusterState) {
 
 /// Returns the nodes that should vote in group 0 without the `excluded` nodes, which are down.
 /// Returns the current voters if there are too few live replacements.
-pub(crate) fn group0_without(state: &ClusterState, excluded: &BTreeSet<NodeId>) -> Vec<NodeId> {
-    choose_among_live(state, excluded).unwrap_or_else(|| current(state))
+pub(crate) fn group0_without(
+    state: &ClusterState,
+    excluded: &BTreeSet<NodeId>,
+    full: &BTreeSet<NodeId>,
+) -> Vec<NodeId> {
+    choose_among_live(state, excluded, full).unwrap_or_else(|| current(state))
 }
 
 /// Returns the best voters among the members that are up or already vote, or `None` if there are
 /// too few for the ring's size.
-fn choose_among_live(state: &ClusterState, excluded: &BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
+fn choose_among_live(
+    state: &ClusterState,
+    excluded: &BTreeSet<NodeId>,
+    full: &BTreeSet<NodeId>,
+) -> Option<Vec<NodeId>> {
     let current_nodes = current(state);
     let voters = state.settings.group0_voters();
     let is_eligible = |node: NodeId| {
@@ -83,7 +94,7 @@ fn choose_among_live(state: &ClusterState, excluded: &BTreeSet<NodeId>) -> Optio
     let members = state.ring.nodes();
     let eligible =
         members.iter().filter(|it| is_eligible(it.id)).map(|it| (it.id, it.zone.clone()));
-    let chosen = group0_nodes(&eligible.collect::<Vec<_>>(), &current_nodes, voters);
+    let chosen = group0_nodes(&eligible.collect::<Vec<_>>(), &current_nodes, full, voters);
     (chosen.len() == voter_count(members.len(), voters)).then_some(chosen)
 }
 
@@ -111,11 +122,12 @@ fn set_voters(state: &mut ClusterState, chosen: Vec<NodeId>) {
 pub(super) fn choose_again(
     state: &mut ClusterState,
     excluded: &BTreeSet<NodeId>,
+    full: &BTreeSet<NodeId>,
 ) -> Result<ClusterOutcome, ClusterRejection> {
     for node in excluded {
         check_down(state, *node)?;
     }
-    let chosen = group0_without(state, excluded);
+    let chosen = group0_without(state, excluded, full);
     let is_new = chosen.len() != state.group0.len()
         || state.group0.iter().any(|member| !chosen.contains(&member.node));
     if is_new && state.group0_former.is_empty() {

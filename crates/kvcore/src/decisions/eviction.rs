@@ -365,7 +365,7 @@ pub(crate) fn outdated_group0(
 
     let votes = |node: &NodeId| state.group0.iter().any(|member| member.node == *node);
     let changes_voters = |excluded: &BTreeSet<NodeId>| {
-        let chosen = group0_without(state, excluded);
+        let chosen = group0_without(state, excluded, &BTreeSet::new());
         chosen.len() != state.group0.len() || !chosen.iter().all(votes)
     };
     if changes_voters(&excluded) {

@@ -336,7 +336,7 @@ fn with_node_drained(state: &ClusterState, node: NodeId) -> ClusterState {
     let (plan, epoch) = (applied.last_plan().unwrap(), applied.epoch());
     let skip = |(id, _)| (id, Some(Step::Pending), Advance::to(Transition::Skip));
     commit(ClusterCommand::Advance { epoch, moves: plan.numbered().map(skip).collect(), at_ms: 2 });
-    commit(ClusterCommand::Publish { plan: plan.id, base_epoch: epoch, at_ms: 3 });
+    commit(ClusterCommand::Publish { plan: plan.id, base_epoch: epoch, at_ms: 3, full: [].into() });
     // Turn the eviction into a drain.
     state.departed.remove(&node);
     state.plans[0].changes = vec![Change::Drain(node)];

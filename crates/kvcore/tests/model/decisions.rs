@@ -60,7 +60,12 @@ impl MoveModel {
             let is_unchecked = self.lacks(Rule::TransfersComeFirst);
             if is_ready && (is_unchecked || are_replicas_caught_up(cluster, plan, &down, reports)) {
                 let base_epoch = plan.base_epoch;
-                publications.push(ClusterCommand::Publish { plan: plan.id, base_epoch, at_ms: 0 });
+                publications.push(ClusterCommand::Publish {
+                    plan: plan.id,
+                    base_epoch,
+                    at_ms: 0,
+                    full: [].into(),
+                });
             }
         }
         let epoch = cluster.epoch();

@@ -131,7 +131,7 @@ impl Operator {
         let plan = view.state.last_plan().unwrap().id;
         let base_epoch = view.epoch();
         let at_ms = 1_700_000_003_000;
-        self.execute(ClusterCommand::Publish { plan, base_epoch, at_ms }).await;
+        self.execute(ClusterCommand::Publish { plan, base_epoch, at_ms, full: [].into() }).await;
         self.advance(Step::Swapping, Advance::to(Transition::Swapped)).await;
     }
 }

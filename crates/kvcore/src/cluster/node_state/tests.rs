@@ -99,7 +99,7 @@ impl Cluster {
 
     fn publish(&mut self, plan: PlanId) {
         let base_epoch = self.0.epoch();
-        self.submit(ClusterCommand::Publish { plan, base_epoch, at_ms: 4000 });
+        self.submit(ClusterCommand::Publish { plan, base_epoch, at_ms: 4000, full: [].into() });
     }
 
     /// Takes a published plan to its end.

@@ -23,6 +23,7 @@ pub(crate) fn publish(
     id: PlanId,
     base_epoch: Epoch,
     at_ms: u64,
+    full: &BTreeSet<NodeId>,
 ) -> Applied {
     if base_epoch != state.epoch() {
         return Err(ClusterRejection::StaleEpoch { base: base_epoch, epoch: state.epoch() });
@@ -79,7 +80,7 @@ pub(crate) fn publish(
     }
     sync_zones(state);
     evict_lost_nodes(state, id, epoch, &awaited);
-    choose_group0(state);
+    choose_group0(state, full);
     Ok(ClusterOutcome::Done)
 }
 

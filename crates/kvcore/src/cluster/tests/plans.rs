@@ -33,7 +33,7 @@ impl Log {
     /// Creates a cluster with this many initial nodes in zones a, b and c, and one spare in each
     /// zone.
     fn new(initial_nodes: usize) -> Self {
-        let zones = ["a", "b", "c", "a", "b", "c", "a"];
+        let zones = ["a", "b", "c", "a", "b", "c", "a", "b", "c"];
         let mut log = Self { state: bootstrapped(&zones[..initial_nodes]), index: 1 };
         for (number, zone) in (11..).zip(["a", "b", "c"]) {
             assert_eq!(log.submit(ClusterCommand::Register(registration(number, zone))), done());
@@ -126,7 +126,7 @@ impl Log {
 
     fn publish(&mut self, plan: PlanId) -> ClusterOutcome {
         let base_epoch = self.state.plan(plan).unwrap().base_epoch;
-        self.submit(ClusterCommand::Publish { plan, base_epoch, at_ms: 7_000 })
+        self.submit(ClusterCommand::Publish { plan, base_epoch, at_ms: 7_000, full: [].into() })
     }
 
     fn serve(&mut self, plan: PlanId) {

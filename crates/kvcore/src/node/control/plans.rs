@@ -146,7 +146,9 @@ impl<R> Evaluation<'_, R> {
             moves.extend(stuck_moves(state, plan, &stuck, reports));
             if self.is_publishable(state, plan, &unavailable.down, turn) {
                 let base_epoch = plan.base_epoch;
-                commands.push(ClusterCommand::Publish { plan: plan.id, base_epoch, at_ms });
+                let mut full = unavailable.full.clone();
+                full.retain(|_| state.level >= Level::VOTERS_WITH_SPACE);
+                commands.push(ClusterCommand::Publish { plan: plan.id, base_epoch, at_ms, full });
             }
         }
 

@@ -141,7 +141,12 @@ fn a_join_is_logged_from_registration_until_the_old_replicas_are_deleted() {
     scenario.verify();
     let base_epoch = scenario.state.epoch();
     assert_eq!(
-        scenario.execute(ClusterCommand::Publish { plan: PLAN, base_epoch, at_ms: 7_000 }),
+        scenario.execute(ClusterCommand::Publish {
+            plan: PLAN,
+            base_epoch,
+            at_ms: 7_000,
+            full: [].into()
+        }),
         ["INFO new ring published epoch=2 plan=1"]
     );
     assert_eq!(

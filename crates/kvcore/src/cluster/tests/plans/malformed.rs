@@ -69,7 +69,7 @@ fn stages() -> (Vec<ClusterState>, Vec<ClusterCommand>) {
         moves(Step::Pending, Transition::Admit),
         moves(Step::Copying, Transition::Installed),
         moves(Step::CatchingUp, Transition::Verified),
-        ClusterCommand::Publish { plan, base_epoch: Epoch::new(1), at_ms: 9 },
+        ClusterCommand::Publish { plan, base_epoch: Epoch::new(1), at_ms: 9, full: [].into() },
         ClusterCommand::Cancel { plan, at_ms: 9 },
         ClusterCommand::Pause { plan, paused: true },
         ClusterCommand::EndGrace { plan },
@@ -80,7 +80,7 @@ fn stages() -> (Vec<ClusterState>, Vec<ClusterCommand>) {
         ClusterCommand::StageAll(vec![log.replace(3, 12), Change::Drain(id(4))]),
         ClusterCommand::RaiseLevel { to: Level::NEWEST, supported_by: (1..4).map(id).collect() },
         ClusterCommand::SetMaintenance { node: id(1), on: true },
-        ClusterCommand::ChooseGroup0 { without: [id(4)].into() },
+        ClusterCommand::ChooseGroup0 { without: [id(4)].into(), full: [].into() },
         ClusterCommand::Recover { lost_nodes: [id(4), id(5)].into(), survivors, at_ms: 9 },
         ClusterCommand::Scrub { at_ms: 9 },
         ClusterCommand::SetRateLimit { prefix: "a".into(), limit },
@@ -150,7 +150,10 @@ fn an_invalid_group_0_voter_count_falls_back_to_the_default() {
         let mut log = Log::new(6);
         let change = SettingsChange { group0_voters: Some(voters), ..SettingsChange::default() };
         assert_eq!(log.submit(ClusterCommand::Configure(change)), done());
-        assert_eq!(log.submit(ClusterCommand::ChooseGroup0 { without: [].into() }), done());
+        assert_eq!(
+            log.submit(ClusterCommand::ChooseGroup0 { without: [].into(), full: [].into() }),
+            done()
+        );
         assert_eq!(log.state.group0.len(), 3, "{voters}");
     }
 }

@@ -145,13 +145,39 @@ fn a_repair_preserves_the_draft_and_the_grace_period_of_an_earlier_plan() {
 }
 
 #[test]
+fn a_node_with_a_full_disk_is_the_last_choice_for_a_voter_in_its_zone() {
+    for (full, chosen) in [(vec![], 5), (vec![5], 8), (vec![5, 8], 5)] {
+        let full: BTreeSet<NodeId> = full.into_iter().map(id).collect();
+        let votes = |log: &Log| log.state.group0.iter().any(|member| member.node == id(chosen));
+
+        let mut log = Log::new(9);
+        log.state.level = Level::VOTERS_WITH_SPACE;
+        log.set_health(2, Health::Down);
+        let choose = ClusterCommand::ChooseGroup0 { without: [id(2)].into(), full: full.clone() };
+        assert_eq!(log.submit(choose), done());
+        assert!(votes(&log), "after a failure, with {full:?}");
+
+        let mut log = Log::new(9);
+        log.state.level = Level::VOTERS_WITH_SPACE;
+        let plan = log.plan(&[Change::Drain(id(2))]);
+        log.verify(plan);
+        let base_epoch = log.state.epoch();
+        assert_eq!(
+            log.submit(ClusterCommand::Publish { plan, base_epoch, at_ms: 7_000, full }),
+            done()
+        );
+        assert!(votes(&log), "after a drain");
+    }
+}
+
+#[test]
 fn group_0_replaces_a_down_voter_and_can_choose_it_again() {
     let voters = |log: &Log| -> BTreeSet<u128> {
         log.state.group0.iter().map(|member| member.node.as_u128()).collect()
     };
     let choose = |log: &mut Log, without: &[u128]| {
         let without = without.iter().copied().map(id).collect();
-        log.submit(ClusterCommand::ChooseGroup0 { without })
+        log.submit(ClusterCommand::ChooseGroup0 { without, full: [].into() })
     };
     let mut log = Log::new(6);
     assert_eq!(voters(&log), [1, 2, 3].into());
