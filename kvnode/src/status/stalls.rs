@@ -2,7 +2,7 @@
 
 use kvcore::group::GroupSummary;
 use kvcore::report::Reports;
-use migration::{Explanation, Move, Stage};
+use migration::{Awaited, Explanation, Move, Stage};
 
 use super::plans::with_names;
 use crate::observability::alarms::format_partitions;
@@ -10,7 +10,8 @@ use crate::view::View;
 
 /// Returns the detail of the alarm for this node's partitions. It names one cause, and `why` lists all.
 pub fn alarm(view: &View, summaries: &[GroupSummary]) -> Option<String> {
-    let awaited = summaries.iter().find_map(|it| it.stalled_on)?;
+    let awaited =
+        summaries.iter().filter_map(|it| it.stalled_on).find(|it| is_on_live_nodes(view, *it))?;
     let stalled = summaries.iter().filter(|it| it.stalled_on == Some(awaited));
     let partitions =
         format_partitions(&Vec::from_iter(stalled.filter_map(|it| it.group.partition())));
@@ -20,11 +21,24 @@ pub fn alarm(view: &View, summaries: &[GroupSummary]) -> Option<String> {
 
 pub(super) fn explain(view: &View, mv: &Move, reports: &Reports) -> Option<Explanation> {
     let mut replicas = reports.values().filter_map(|report| report.replica(mv.partition));
-    let awaited = replicas.find_map(|it| it.raft.stalled_on)?;
+    let awaited =
+        replicas.find_map(|it| it.raft.stalled_on).filter(|it| is_on_live_nodes(view, *it))?;
     matches!(mv.stage, Stage::Running(_)).then(|| Explanation {
         reason: format!("stalled: {}", with_names(&awaited, view)),
         command: Some(
             "check that node's disk and network; if the node is broken, stop it".to_owned(),
         ),
     })
+}
+
+/// A move that waits for a dead node is blocked, and has advice of its own.
+fn is_on_live_nodes(view: &View, awaited: Awaited) -> bool {
+    let is_live = |node| !view.state.is_down(node) && !view.state.is_evicted(node);
+    match awaited {
+        Awaited::Snapshot { from, to } => is_live(from) && is_live(to),
+        Awaited::CatchUp(node)
+        | Awaited::Digest(node)
+        | Awaited::Swap(node)
+        | Awaited::Deletion(node) => is_live(node),
+    }
 }
