@@ -28,6 +28,12 @@ pub struct View {
     clock: Option<Arc<ClusterClock>>,
 }
 
+impl AsRef<ClusterState> for View {
+    fn as_ref(&self) -> &ClusterState {
+        &self.state
+    }
+}
+
 impl View {
     /// Builds the view of a state that the core has verified.
     #[must_use]

@@ -9,7 +9,8 @@
 //!
 //! To read the crate, start with `event` (the interface) and `node` (the event loop). `group` has
 //! one replica of a Raft group, and `partition` and `cluster` have the two state machines.
-//! `transaction` has the coordinators of transactions and cuts, which a driver runs beside the core.
+//! `transaction` has the coordinators of transactions and cuts, which a driver runs beside the core,
+//! and `routing` takes their calls and all other requests to the leaders.
 //!
 //! The core keeps these invariants under any driver:
 //!
@@ -41,6 +42,7 @@ pub mod read_gate;
 pub mod rebuild;
 mod rejection;
 pub mod report;
+pub mod routing;
 pub mod settings;
 pub mod shard_message;
 pub mod shards;

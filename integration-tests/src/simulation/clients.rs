@@ -99,9 +99,6 @@ pub struct Request {
     has_idempotency_key: bool,
     /// Whether an earlier attempt had an unknown outcome.
     in_doubt: bool,
-    /// Whether this read has committed a `Command::Tick` because it found a value that may have
-    /// expired.
-    pub(super) has_ticked: bool,
     /// The value of the last attempt.
     pub value: Bytes,
     /// The values of the attempts that were rejected as not applied.
@@ -200,7 +197,6 @@ impl World {
             in_flight: false,
             has_idempotency_key,
             in_doubt: false,
-            has_ticked: false,
             value: Bytes::new(),
             rejected: Vec::new(),
             response: None,
@@ -222,7 +218,6 @@ impl World {
         };
         request.attempts += 1;
         request.in_flight = true;
-        request.has_ticked = false;
         if !request.has_idempotency_key || request.attempts == 1 {
             request.value = value;
         }
@@ -330,46 +325,28 @@ impl World {
     }
 
     /// Handles a core's reply to a client's attempt.
-    pub(super) fn handle_client_reply(&mut self, number: usize, attempt: Attempt, reply: Reply) {
+    pub(super) fn handle_client_reply(&mut self, attempt: Attempt, reply: Reply) {
         let hint = |leader: Option<placement::NodeId>| {
             leader.and_then(|leader| self.nodes.iter().position(|node| node.id == leader))
         };
 
         let response = match reply {
-            Reply::Written(WriteOutcome::Ticked) => {
-                self.requests[attempt.request].has_ticked = true;
-                return self.request_quorum_read(number, attempt);
-            }
             Reply::Written(WriteOutcome::ReadOnly { .. }) => {
                 self.counters.read_only_rejections += 1;
                 Response::NotApplied(None)
             }
             Reply::Written(outcome) => response_of(outcome),
-            Reply::Readable => {
-                self.counters.round_reads += 1;
-                match self.look_up(number, attempt) {
-                    Ok(read) if self.has_expired(number, attempt, &read) => {
-                        self.counters.expiries_met += 1;
-                        if !self.setup.faults.expiry_unlogged {
-                            return self.tick_clock(number, attempt);
-                        }
-                        Response::Read(None)
-                    }
-                    Ok(read) => Response::Read(read),
-                    Err(_) => Response::Unknown,
-                }
-            }
             Reply::Rejected(Rejection::NotLeader { leader, .. }) => {
                 Response::NotApplied(hint(leader))
             }
             Reply::Rejected(_) => Response::NotApplied(None),
-            Reply::Unknown | Reply::Done | Reply::Cluster(_) => Response::Unknown,
+            Reply::Unknown | Reply::Readable | Reply::Done | Reply::Cluster(_) => Response::Unknown,
         };
 
         self.respond(attempt, response);
     }
 
-    pub(super) fn respond(&mut self, attempt: Attempt, response: Response) {
+    pub(crate) fn respond(&mut self, attempt: Attempt, response: Response) {
         let delay = self.rng.within(&(50 * MICROS..MILLIS));
         self.after(delay, SimEvent::ResponseArrives { attempt, response });
     }

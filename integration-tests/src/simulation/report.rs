@@ -119,6 +119,8 @@ counters! {
     round_reads,
     /// Reads served by a follower.
     follower_reads,
+    /// Calls that did not find their leader at the first attempt.
+    requests_misrouted,
     /// Events delivered to watchers.
     events_delivered,
     /// Watches that restarted because their history was lost.

@@ -204,10 +204,16 @@ impl World {
                 self.counters.replicas_removed += 1;
                 if let Some(process) = &mut self.nodes[number].process {
                     process.gates.remove(&group);
+                    process.transactions.routes.followed.lock().remove(&group);
                     process.incoming_snapshots.retain(|(of, _), _| *of != group);
                 }
             }
-            Effect::LeaderChanged { .. } | Effect::Warm { .. } => {}
+            Effect::LeaderChanged { group, leader, .. } => {
+                if let Some(process) = &self.nodes[number].process {
+                    process.transactions.routes.followed.lock().insert(group, leader);
+                }
+            }
+            Effect::Warm { .. } => {}
             Effect::ViewChanged(_) => self.counters.views_changed += 1,
             Effect::DataReplaced { group: _ } => self.counters.damage_mended += 1,
             Effect::DifferenceCleared { group: _ } | Effect::Applied { .. } => {}
@@ -339,12 +345,11 @@ impl World {
         self.record_trace(5, &[to, number as u64]);
         i8_a_leader_outside_serves_nothing(&pending, &reply)?;
         match pending.requester {
-            Requester::Client(attempt) => self.handle_client_reply(number, attempt, reply),
+            Requester::Client(attempt) => self.handle_client_reply(attempt, reply),
             Requester::Transfer => match reply {
                 Reply::Done => self.counters.transfers += 1,
                 _ => self.counters.transfers_given_up += 1,
             },
-            Requester::Follower(read) => self.leader_confirmed(read, &reply),
             Requester::Watcher(watcher) => self.handle_retention_reply(watcher, &reply),
             Requester::Operator(kind) => self.handle_operator_reply(kind, &reply)?,
             Requester::Task(task) => task.send(self, reply),

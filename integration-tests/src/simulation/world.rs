@@ -10,7 +10,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvcore::cluster::{ClusterCommand, ClusterState};
 use kvcore::group::{GroupSummary, Role};
-use kvcore::read_gate::ReadTicket;
 use kvcore::{
     Effect, Event, Generation, GroupId, Level, LogIndex, ReplicaId, Reply, ShardId, SyncId, Term,
 };
@@ -20,7 +19,6 @@ use xxhash_rust::xxh3::Xxh3;
 use super::clients::{Attempt, Client, Request, Response};
 use super::disk::Disk;
 use super::fixtures::{Key, allocated_replicas, bootstrap_cluster, keys, node_id};
-use super::followers::{FollowerRead, Step};
 use super::invariants::histories::Histories;
 use super::invariants::oracle::Oracle;
 use super::nemesis::Triggers;
@@ -67,16 +65,6 @@ pub(crate) enum SimEvent {
     ClientTimesOut { request: usize },
     /// A response reaches its client.
     ResponseArrives { attempt: Attempt, response: Response },
-    /// The next step of a lease read: read the value, then check the lease again.
-    GateRead {
-        node: usize,
-        incarnation: u64,
-        attempt: Attempt,
-        ticket: ReadTicket,
-        read: Option<Read>,
-    },
-    /// The next step of a follower read, on the follower or its leader.
-    FollowerRead { node: usize, incarnation: u64, read: FollowerRead, step: Step },
     /// A watcher polls for new events.
     WatcherPolls { watcher: usize },
     /// The clients of transactions start some requests.
@@ -104,9 +92,6 @@ pub(crate) enum SimEvent {
 pub struct Found {
     pub version: kvcore::Version,
     pub value: Bytes,
-    /// The expiry time in Unix milliseconds, by the partition's clock. `u64::MAX` if the value does
-    /// not expire.
-    pub expires_at_ms: u64,
 }
 
 /// The result of a read. `None` if the key is absent.
@@ -127,8 +112,6 @@ pub(crate) struct PendingRequest {
 #[derive(Clone, Debug)]
 pub(crate) enum Requester {
     Client(Attempt),
-    /// A follower that needs a read index.
-    Follower(FollowerRead),
     /// A watcher that requests event retention.
     Watcher(usize),
     Operator(CommandKind),
@@ -406,16 +389,6 @@ impl World {
             SimEvent::ResponseArrives { attempt, response } => {
                 self.response_arrives(attempt, response)?
             }
-            SimEvent::GateRead { node, incarnation, attempt, ticket, read } => {
-                if self.process(node, incarnation).is_some() {
-                    self.gate_read(node, attempt, ticket, read)?;
-                }
-            }
-            SimEvent::FollowerRead { node, incarnation, read, step } => {
-                if self.process(node, incarnation).is_some() {
-                    self.follower_read(node, read, step)?;
-                }
-            }
             SimEvent::WatcherPolls { watcher } => self.watcher_polls(watcher)?,
             SimEvent::Burst => self.start_burst(),
             SimEvent::Poll(task) => self.poll_task(task)?,
@@ -442,9 +415,7 @@ impl World {
             | SimEvent::Digest { node, .. }
             | SimEvent::WallClock { node, .. }
             | SimEvent::RequestArrives { node, .. }
-            | SimEvent::GateRead { node, .. }
-            | SimEvent::Poll(TaskId { node, .. })
-            | SimEvent::FollowerRead { node, .. } => *node,
+            | SimEvent::Poll(TaskId { node, .. }) => *node,
             SimEvent::Synced { node, incarnation, sync, through } => {
                 // The kernel completes a sync even while the process is paused.
                 let node = *node;

@@ -27,9 +27,7 @@ use self::cost::{Class, Size};
 pub use self::cost::{Cost, Kind};
 use self::queue::{Queue, Waiter};
 use self::ticket::{Activity, AdmittedRequest};
-pub use self::ticket::{
-    Ticket, is_admitted, may_wait_in_outage, note_election, note_waiting, time_allowed, working,
-};
+pub use self::ticket::{Ticket, may_wait_in_outage, note_waiting, working};
 use crate::observability::clients::trace::{Phase, Timer};
 use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
 

@@ -182,7 +182,7 @@ async fn slow_requests_are_not_taken_for_stuck_ones() {
         drop(first);
 
         let running = fill(&admission);
-        let allowed = running[0].run(async { time_allowed() }).await;
+        let allowed = kvcore::routing::Ticket::time_allowed(&running[0]);
         assert_eq!(allowed < latency, is_stuck, "{allowed:?}");
 
         sleep(AGE_MAX * 3 / 2).await;

@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use kvcore::routing;
 use pin_project_lite::pin_project;
 use retry::RequestId;
 
@@ -136,7 +137,7 @@ impl AdmittedRequest {
 }
 
 impl Ticket {
-    /// For the commands of a stream that run one at a time. They need only [`is_admitted`].
+    /// For the commands of a stream that run one at a time. They only wait for overloaded leaders.
     pub const UNMETERED: Self = Self(None);
 
     pub(super) fn new(request: Arc<AdmittedRequest>, units: usize) -> Self {
@@ -177,50 +178,56 @@ impl Ticket {
     }
 }
 
-/// Returns whether the current request has been admitted. Its calls then wait for an overloaded leader
-/// instead of failing.
-#[must_use]
-pub fn is_admitted() -> bool {
-    Ticket::current().is_some()
+impl Ticket {
+    /// Returns a guard for a call to a disk or a peer.
+    pub fn working(&self) -> Working {
+        self.0.as_ref().map_or(Working(None), |part| Working::new(&part.request))
+    }
+
+    /// Takes the request out of its window for good, because its calls wait for a leader or for a lock on
+    /// another node, and delay no other work. It keeps its memory.
+    fn leave_window(&self) {
+        let Some(part) = &self.0 else { return };
+        let AdmittedRequest { admission, class, id, .. } = &*part.request;
+
+        let units = part.units.swap(0, Relaxed);
+        if units > 0 {
+            admission.update(*class, |lane| lane.window.remove(*id, units));
+        }
+    }
 }
 
-/// Returns how long the current request's calls may take under the present load. An earlier retry would
-/// only repeat work that is still queued.
-#[must_use]
-pub fn time_allowed() -> Duration {
-    let Some(Ticket(Some(part))) = Ticket::current() else { return Duration::ZERO };
-    part.request.time_allowed
+impl routing::Ticket for Ticket {
+    fn is_admitted(&self) -> bool {
+        true
+    }
+
+    /// An earlier retry would only repeat work that is still queued.
+    fn time_allowed(&self) -> Duration {
+        self.0.as_ref().map_or(Duration::ZERO, |part| part.request.time_allowed)
+    }
+
+    fn note_lock_wait(&self) {
+        self.leave_window();
+    }
+
+    /// Bulk work keeps counting: all that was admitted in its place would otherwise reach the new leader at
+    /// the same time.
+    fn note_election(&self) {
+        if self.0.as_ref().is_some_and(|part| part.request.class.size <= Size::Small) {
+            self.leave_window();
+        }
+    }
 }
 
-/// Returns a guard for a call to a disk or a peer.
+/// Calls [`Ticket::working`] for the current request.
 pub fn working() -> Working {
-    let guard = CURRENT.try_with(|ticket| match ticket {
-        Some(Ticket(Some(part))) => Working::new(&part.request),
-        Some(Ticket(None)) | None => Working(None),
-    });
-    guard.unwrap_or(Working(None))
+    Ticket::current().map_or(Working(None), |ticket| ticket.working())
 }
 
-/// Takes the current request out of its window for good, because its calls wait for a leader or for a lock
-/// on another node, and delay no other work. It keeps its memory.
+/// Takes the current request out of its window for good.
 pub fn note_waiting() {
-    let Some(Ticket(Some(part))) = Ticket::current() else { return };
-    let AdmittedRequest { admission, class, id, .. } = &*part.request;
-
-    let units = part.units.swap(0, Relaxed);
-    if units > 0 {
-        admission.update(*class, |lane| lane.window.remove(*id, units));
-    }
-}
-
-/// Like [`note_waiting`], for a wait that will end soon. Bulk work keeps counting: all that was admitted
-/// in its place would otherwise reach the new leader at the same time.
-pub fn note_election() {
-    if let Some(Ticket(Some(part))) = Ticket::current()
-        && part.request.class.size <= Size::Small
-    {
-        note_waiting();
-    }
+    Ticket::current().iter().for_each(Ticket::leave_window);
 }
 
 /// Returns whether the current request's memory fits in the share for unavailable partitions.

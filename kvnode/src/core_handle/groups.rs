@@ -84,7 +84,7 @@ pub struct Requests {
 
 /// A guard that counts a read as waiting for the leader's response.
 #[derive(Debug)]
-pub(crate) struct WaitingForLeader {
+pub struct WaitingForLeader {
     activity: Arc<Activity>,
     others: u64,
 }

@@ -253,10 +253,10 @@ impl PeerService for PeerHandler {
                 responder.respond(PeerResponse::Compaction(report));
             }
             PeerRequest::ReadIndex { partition } => {
-                match self.router.store().read_index_under_lease(partition) {
+                match serve::read_index_under_lease(self.router.store(), partition) {
                     Some(index) => responder.respond(PeerResponse::ReadIndex(index)),
                     None => self.respond_async(responder, async move |store| {
-                        let index = store.read_index(partition, deadline).await;
+                        let index = serve::read_index(&store, partition, deadline).await;
                         to_response(index, PeerResponse::ReadIndex)
                     }),
                 }

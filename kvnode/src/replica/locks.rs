@@ -4,11 +4,11 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use bytes::Bytes;
+use kvcore::Rejection;
 use kvcore::partition::Command;
 use kvcore::partition::transaction::Lock;
 use kvcore::read_gate::ReadGate;
 use kvcore::transaction::serve::{self, Holders};
-use kvcore::{Generation, Rejection};
 use placement::PartitionId;
 use storage::{CacheLookup, LockRange, ReadPoint, StorageError, decode_lock};
 
@@ -17,20 +17,6 @@ use crate::core_handle::recoveries::RECOVERIES_MAX;
 use crate::rpc::transactions::TransactionStatus;
 
 impl LocalStore {
-    /// Returns whether a key is locked, or that cannot be told without a disk read.
-    pub(super) fn may_be_locked(
-        &self,
-        gate: &ReadGate,
-        (partition, generation): (PartitionId, Generation),
-        key: &[u8],
-    ) -> Result<bool, StorageError> {
-        if !gate.locks().mask().may_contain(key) || self.faults.locks_ignored() {
-            return Ok(false);
-        }
-        let row = self.database.get_cached(partition, generation.system(), &Lock::row(key))?;
-        Ok(row != CacheLookup::Hit(None))
-    }
-
     /// Rejects a command that would meet an overdue lock.
     pub(super) fn reject_if_stuck(
         &self,
@@ -90,7 +76,7 @@ impl LocalStore {
         with_locks: bool,
         deadline: Instant,
     ) -> Result<TransactionStatus, Rejection> {
-        if self.read_index_under_lease(partition).is_none() {
+        if serve::read_index_under_lease(self, partition).is_none() {
             self.confirm_leadership(partition, deadline).await?;
         }
         let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };

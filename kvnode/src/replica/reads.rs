@@ -1,22 +1,20 @@
 //! Reads single keys from this node's replicas.
 //!
-//! A read from memory under the lease is served without waiting. All other linearizable reads go
-//! through [`serve`].
+//! [`serve`] makes the decisions. A read from memory is served without waiting.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use kvapi::Consistency;
 use kvcore::Rejection;
 use kvcore::partition::Record;
-use kvcore::read_gate::ReadGate;
-use kvcore::transaction::serve::{self, ATTEMPTS_MAX, Stored, expires_ms};
+use kvcore::transaction::serve::{self, Cached, Store, Stored, expires_ms};
 use kvredis::Reply;
 use kvredis::operation::PartialRead;
 use placement::PartitionId;
-use storage::{CacheLookup, StorageError};
 
 use super::sizes::check_key;
 use super::staleness::StalenessBound;
@@ -34,20 +32,9 @@ pub(crate) struct ReadResponse {
     pub staleness_ms: Option<u64>,
 }
 
-/// The result of a read from memory only.
-enum FastRead {
-    /// The encoded record, or `None` if the key does not exist.
-    Value(Option<Bytes>),
-    /// The lease is valid, but the value is not in memory.
-    NeedsDisk,
-    /// The lease is not valid, the key may be locked, or the value has expired by the leader's clock
-    /// but not yet according to the log.
-    NeedsCore,
-}
-
-/// Returns the record unless it has expired at the partition time `clock_ms`.
-fn live_at(clock_ms: u64, record: Option<Bytes>) -> Option<Bytes> {
-    record.filter(|record| expires_ms(record) > clock_ms)
+/// Runs a read that waits only for [`Store::cached_row`].
+fn immediately<T>(read: impl Future<Output = T>) -> T {
+    read.now_or_never().expect("a read from memory does not wait")
 }
 
 fn kind_of(consistency: Consistency) -> ReadKind {
@@ -170,11 +157,13 @@ impl LocalStore {
         };
 
         let fast = match consistency {
-            Consistency::Linearizable => self.read_under_lease(&replica.gate, partition, key),
-            Consistency::Stale => self.read_in_memory(partition, key).transpose()?,
+            Consistency::Linearizable => {
+                immediately(serve::read_under_lease(self, &replica.gate, partition, key))
+            }
+            Consistency::Stale => immediately(self.read_in_memory(&replica, partition, key)),
         };
         match fast {
-            Ok(FastRead::Value(record)) => {
+            Ok(Cached::Hit(record)) => {
                 let staleness_ms = match staleness_bound {
                     None => {
                         self.counters.lease.increment(1);
@@ -192,8 +181,8 @@ impl LocalStore {
                     staleness_ms,
                 }))
             }
-            Ok(FastRead::NeedsDisk | FastRead::NeedsCore) => None,
-            Err(error) => Some(Err(self.read_failed(partition, &error))),
+            Ok(Cached::Miss) => None,
+            Err(rejection) => Some(Err(rejection)),
         }
     }
 
@@ -233,62 +222,26 @@ impl LocalStore {
         })
     }
 
-    fn read_under_lease(
+    /// Like [`serve::read_stored`], but only from memory.
+    async fn read_in_memory(
         &self,
-        gate: &ReadGate,
+        replica: &LocalReplica,
         partition: PartitionId,
         key: &[u8],
-    ) -> Result<FastRead, StorageError> {
-        for _ in 0..ATTEMPTS_MAX {
-            let Some(ticket) = self.begin_lease_read(gate, partition) else {
-                return Ok(FastRead::NeedsCore);
-            };
-
-            let generation = gate.generation();
-            // Read the clock before the value. Otherwise a key whose TTL is extended in between
-            // could look expired.
-            let clock_ms = gate.applied_clock_ms();
-            if self.may_be_locked(gate, (partition, generation), key)? {
-                return Ok(FastRead::NeedsCore);
-            }
-
-            let record = match self.database.get_cached(partition, generation, key)? {
-                CacheLookup::Hit(record) => live_at(clock_ms, record),
-                CacheLookup::NotInMemory => return Ok(FastRead::NeedsDisk),
-            };
-            if gate.generation() != generation {
-                continue;
-            }
-
-            let now = clock::now();
-            let has_expired =
-                record.as_ref().is_some_and(|it| expires_ms(it) <= gate.clock_ms(now));
-            return Ok(match gate.is_lease_still_valid(&ticket, now) && !has_expired {
-                true => FastRead::Value(record),
-                false => FastRead::NeedsCore,
-            });
-        }
-        Ok(FastRead::NeedsCore)
-    }
-
-    /// Like [`serve::read_stored`], but returns `None` unless the read can be served from
-    /// memory.
-    fn read_in_memory(
-        &self,
-        partition: PartitionId,
-        key: &[u8],
-    ) -> Result<Option<FastRead>, StorageError> {
-        let Some(replica) = self.replica(partition) else { return Ok(None) };
+    ) -> Result<Cached, Rejection> {
         let generation = replica.gate.generation();
-        if self.may_be_locked(&replica.gate, (partition, generation), key)? {
-            return Ok(None);
+        if serve::may_be_locked(self, &replica.gate, (partition, generation), key).await? {
+            return Ok(Cached::Miss);
         }
-        let CacheLookup::Hit(record) = self.database.get_cached(partition, generation, key)? else {
-            return Ok(None);
-        };
-        let current = self.is_current(partition, &replica, generation);
-        let record = live_at(replica.gate.clock_ms(clock::now()), record);
-        Ok(current.then_some(FastRead::Value(record)))
+
+        let row = self.cached_row(partition, generation, key).await?;
+        Ok(match row {
+            Cached::Hit(record) if self.is_current(partition, replica, generation) => {
+                let clock_ms = replica.gate.clock_ms(clock::now());
+                Cached::Hit(record.filter(|record| expires_ms(record) > clock_ms))
+            }
+            Cached::Hit(_) | Cached::Miss => Cached::Miss,
+        })
     }
 
     /// Returns the staleness bound for a stale read that starts now. Returns `None` if this node

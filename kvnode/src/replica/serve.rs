@@ -8,13 +8,13 @@ use futures_util::future::{FutureExt, OptionFuture};
 use kvcore::partition::transaction::{Holder, Lock};
 use kvcore::read_gate::{ReadGate, ReadTicket};
 use kvcore::transaction::runtime::{Observation, Runtime};
-use kvcore::transaction::serve::{Found, Query, Replica, Store};
+use kvcore::transaction::serve::{Cached, Found, Query, Replica, Store};
 use kvcore::write_delay::WriteDelay;
-use kvcore::{Event, Faults, Level, Rejection, Time};
+use kvcore::{Event, Faults, Generation, Level, Rejection, Time};
 use metrics::counter;
 use placement::PartitionId;
 use serde::de::DeserializeOwned;
-use storage::{ReadPoint, decode_system_row};
+use storage::{CacheLookup, ReadPoint, decode_system_row};
 use tokio::sync::oneshot;
 
 use super::store::LocalStore;
@@ -74,6 +74,7 @@ impl Runtime for LocalStore {
             Observation::LockWait => self.counters.lock_waits.increment(1),
             Observation::PassesCompared { are_equal: true }
             | Observation::LockPassed
+            | Observation::ExpiryMet
             | Observation::HomeMoved
             | Observation::Wound
             | Observation::CutDrains
@@ -116,6 +117,19 @@ impl Store for LocalStore {
 
     async fn record(&self, replica: &Replica, key: &Bytes) -> Result<Option<Bytes>, Rejection> {
         self.read_row(replica.partition, replica.generation, key).await
+    }
+
+    async fn cached_row(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        key: &[u8],
+    ) -> Result<Cached, Rejection> {
+        match self.database.get_cached(partition, generation, key) {
+            Ok(CacheLookup::Hit(row)) => Ok(Cached::Hit(row)),
+            Ok(CacheLookup::NotInMemory) => Ok(Cached::Miss),
+            Err(error) => Err(self.read_failed(partition, &error)),
+        }
     }
 
     async fn system_row<T: DeserializeOwned + Send + 'static>(

@@ -19,6 +19,8 @@ use kvcore::partition::transaction::CutId;
 use kvcore::partition::{
     ChangeCursor, ClockOffset, Command, PartitionState, Record, RestoredRecord,
 };
+use kvcore::routing::reads::Reader as _;
+use kvcore::transaction::serve;
 use kvcore::{Generation, GroupId, LogIndex, Overload, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
@@ -206,7 +208,7 @@ impl Router {
                 None if self.store.replica(partition).is_none() => {
                     return Err(self.no_replica_error(partition));
                 }
-                None => self.store.read_index(partition, deadline).await.ok(),
+                None => serve::read_index(&self.store, partition, deadline).await.ok(),
             };
             if let Some(index) = index {
                 return Ok(index);

@@ -6,6 +6,8 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use kvcore::partition::{Prefixes, Record};
+use kvcore::routing::Policy;
+use kvcore::routing::candidates;
 use kvcore::{GroupId, Level, Rejection};
 use placement::{NodeId, PartitionId};
 use rand::seq::SliceRandom;
@@ -30,8 +32,11 @@ pub(super) struct KeepEvents {
 
 impl Request for KeepEvents {
     type Response = Retention;
+
     /// Not a read, but repeating the request is harmless.
-    const IS_READ: bool = true;
+    fn policy(&self) -> Policy {
+        Policy::READ
+    }
 
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Retention, Rejection> {
         store.keep_events(self.partition, self.is_for_backup, deadline).await
@@ -148,7 +153,7 @@ impl Router {
             return Some(last);
         }
         let view = self.view()?;
-        self.choose(&view, GroupId::of_partition(partition), None, failed)
+        candidates::choose(self, &view.state, GroupId::of_partition(partition), None, failed)
     }
 
     /// Queries all owners of a partition, and waits at most `grace` for each.

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use kvcore::routing::Policy;
 use kvcore::{GroupId, Rejection};
 use placement::PartitionId;
 
@@ -21,7 +22,10 @@ struct WaitForLock {
 
 impl Request for WaitForLock {
     type Response = Turn;
-    const IS_READ: bool = true;
+
+    fn policy(&self) -> Policy {
+        Policy::READ
+    }
 
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Turn, Rejection> {
         store.wait_for_lock(self.partition, &self.wait, deadline).await

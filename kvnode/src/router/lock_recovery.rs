@@ -10,6 +10,7 @@ use kvapi::alarms::AlarmKind;
 use kvcore::Rejection;
 use kvcore::partition::transaction::Lock;
 use kvcore::read_gate::ReadGate;
+use kvcore::routing::Policy;
 use kvcore::transaction::driver::cleanup::{self, ORPHAN_SWEEP_SECONDS};
 use kvcore::transaction::recovery::{self, FORGET_IDS_MAX};
 use metrics::{counter, gauge};
@@ -46,10 +47,9 @@ struct Inspect {
 
 impl Request for Inspect {
     type Response = TransactionStatus;
-    const IS_READ: bool = true;
 
-    fn bytes(&self) -> usize {
-        self.bytes
+    fn policy(&self) -> Policy {
+        Policy::READ.with_bytes(self.bytes)
     }
 
     async fn execute(

@@ -1,14 +1,10 @@
 //! Routes each request to the node that executes it: this node, or the leader of the request's Raft
 //! group.
 //!
-//! Invariants:
-//! - A request from another node is executed or rejected here, and never forwarded again.
-//! - A write that is not idempotent is retried only after an explicit "not applied" response, or if
-//!   it was never sent.
-//! - The view decides which node to try. Raft decides whether that node may serve the request.
+//! A request from another node is executed or rejected here, and never forwarded again.
+//! [`kvcore::routing`] decides which node to try, and what may be retried.
 
 mod backup;
-mod candidates;
 mod changes;
 mod coalesce;
 mod conflicts;
@@ -28,7 +24,6 @@ mod merge;
 mod multi_key;
 mod outages;
 mod partial_reads;
-mod read_attempts;
 mod read_only;
 mod request;
 mod route;
@@ -49,6 +44,7 @@ use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::readiness::{self, LocalGroup};
 use kvcore::health::Sickness;
 use kvcore::partition::{Command, Record, WriteOutcome};
+use kvcore::routing::reads::{self, ReadResult};
 use kvcore::settings::ELECTION_TIMEOUT;
 use kvcore::{GroupId, LogIndex};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Placement};
@@ -71,18 +67,11 @@ use counts::RouteCounts;
 pub use grouped_reads::RecordsByKey;
 use hints::LeaderHints;
 pub use kvapi::Consistency;
+pub use kvcore::routing::RequestOptions;
 use outages::Outages;
 use request::{ClusterRequest, RateShares, Read, TransferLeadership, Write};
 pub use scan::KeyPage;
 use unresponsive::UnresponsiveNodes;
-
-/// Per-request routing options.
-#[derive(Clone, Copy, Debug)]
-pub struct RequestOptions {
-    /// Execute the request on this node or reject it, instead of forwarding it.
-    pub direct: bool,
-    pub deadline: Instant,
-}
 
 /// A response, with metadata about where it was served.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -127,7 +116,7 @@ pub struct Router {
     /// read.
     snapshots: Arc<Semaphore>,
     /// Coalesces concurrent forwarded reads of the same key.
-    reads: Coalesced<Bytes, Result<(ReadResponse, NodeId), RequestError>>,
+    reads: Coalesced<Bytes, ReadResult<RequestError>>,
     /// Coalesces concurrent read index requests to a partition's leader.
     indexes: Coalesced<(PartitionId, NodeId), Option<LogIndex>>,
     coordination: Coordination,
@@ -200,7 +189,10 @@ impl Router {
             Some(stored) => (stored, self.node.id()),
             None if !options.direct && consistency == Consistency::Linearizable => {
                 // Box the slow paths, to keep the future small for reads served from memory.
-                Box::pin(self.read_slow(partition, key, options)).await?
+                let _working = admission::working();
+                let (record, node) =
+                    Box::pin(reads::read(self, partition, &key, options.deadline)).await?;
+                (ReadResponse { record, staleness_ms: None }, node)
             }
             None => {
                 let request = Read { partition, key, consistency };

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::partition::{Action, Condition, Record, Write, WriteResult};
+use kvcore::routing::Policy;
 use kvcore::transaction::Outcome;
 use kvcore::transaction::driver::{self, Allowance, ResponseBuffer, Values};
 use kvcore::{GroupId, Rejection};
@@ -26,10 +27,9 @@ struct ReadKeys {
 
 impl Request for ReadKeys {
     type Response = Option<Vec<Reply>>;
-    const IS_READ: bool = true;
 
-    fn bytes(&self) -> usize {
-        self.read.size()
+    fn policy(&self) -> Policy {
+        Policy::READ.with_bytes(self.read.size())
     }
 
     async fn execute(

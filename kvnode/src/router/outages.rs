@@ -13,6 +13,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvcore::cluster::Health;
+use kvcore::routing::reads::Reader;
+use kvcore::routing::shared;
+use kvcore::transaction::serve;
 use kvcore::{GroupId, Level};
 use parking_lot::RwLock;
 use placement::{NodeId, PartitionId};
@@ -40,8 +43,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const PROBE_TIMEOUT_DOWN: Duration = Duration::from_millis(50);
 /// Estimated memory of a waiting request, excluding its payload.
 pub(super) const REQUEST_BYTES: usize = 16 << 10;
-/// A forwarded request of at least this size may be abandoned if the leader hangs.
-pub(super) const LARGE_REQUEST_BYTES: usize = 64 << 10;
 
 /// The partitions whose last request failed.
 #[derive(Debug)]
@@ -167,7 +168,12 @@ impl Router {
         partition: PartitionId,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        let probe = self.outages.probes.call(&partition, Box::pin(self.find_leader(partition)));
+        let probe = shared::call(
+            self,
+            &self.outages.probes,
+            &partition,
+            Box::pin(self.find_leader(partition)),
+        );
         let found = timeout_at(deadline.into(), probe).await;
         if found.unwrap_or(false) {
             self.note_successes(&[partition]);
@@ -180,7 +186,12 @@ impl Router {
     /// Returns the partitions whose leader this node can reach. Concurrent callers share probes.
     pub(crate) async fn find_leaders(&self, partitions: Vec<PartitionId>) -> Vec<PartitionId> {
         let probe = async |partition: PartitionId| {
-            let found = self.outages.probes.call(&partition, Box::pin(self.find_leader(partition)));
+            let found = shared::call(
+                self,
+                &self.outages.probes,
+                &partition,
+                Box::pin(self.find_leader(partition)),
+            );
             found.await.then_some(partition)
         };
         let is_valid = |partition: &PartitionId| {
@@ -227,7 +238,7 @@ impl Router {
         }
         let deadline = Instant::now() + self.node.view().scaled(timeout);
         match node == self.node.id() {
-            true => self.store.read_index(partition, deadline).await.is_ok(),
+            true => serve::read_index(&self.store, partition, deadline).await.is_ok(),
             false => self.read_index(node, partition, deadline).await.is_some(),
         }
     }

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::partition::Record;
+use kvcore::routing::Policy;
 use kvcore::{GroupId, Level, Rejection};
 use kvredis::Reply;
 use kvredis::operation::PartialRead;
@@ -29,10 +30,9 @@ struct ReadPart {
 
 impl Request for ReadPart {
     type Response = Reply;
-    const IS_READ: bool = true;
 
-    fn bytes(&self) -> usize {
-        self.read.size()
+    fn policy(&self) -> Policy {
+        Policy::READ.with_bytes(self.read.size())
     }
 
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Reply, Rejection> {
@@ -61,7 +61,10 @@ struct ReadExcerpt {
 
 impl Request for ReadExcerpt {
     type Response = Option<Excerpt<Bytes>>;
-    const IS_READ: bool = true;
+
+    fn policy(&self) -> Policy {
+        Policy::READ
+    }
 
     async fn execute(
         self,

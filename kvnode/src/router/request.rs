@@ -6,11 +6,11 @@ use std::time::Instant;
 use bytes::Bytes;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::partition::Command;
+use kvcore::routing::Policy;
 use kvcore::{GroupId, Rejection};
 use placement::{NodeId, PartitionId};
 
 use super::Consistency;
-use crate::admission;
 use crate::rate_limits::RatesByPrefix;
 use crate::replica::reads::ReadResponse;
 use crate::replica::store::{LocalStore, WriteResponse};
@@ -20,33 +20,8 @@ use crate::rpc::messages::{PeerRequest, PeerResponse};
 pub(super) trait Request: Clone + Send + Sync {
     type Response: Send;
 
-    /// Whether the request has no side effects.
-    const IS_READ: bool = false;
-
-    /// Whether the request may be retried after an attempt with an unknown outcome.
-    fn is_idempotent(&self) -> bool {
-        Self::IS_READ
-    }
-
-    /// Whether the router retries the request while it meets a lock.
-    fn waits_for_locks(&self, _is_outcome_unknown: bool) -> bool {
-        true
-    }
-
-    /// Whether the router retries the request while its leader is overloaded.
-    fn waits_for_capacity(&self) -> bool {
-        admission::is_admitted()
-    }
-
-    /// Whether only the leader can execute the request.
-    fn needs_leader(&self) -> bool {
-        true
-    }
-
-    /// Returns the payload size if it depends on client data, and 0 otherwise.
-    fn bytes(&self) -> usize {
-        0
-    }
+    /// Returns how the request is retried.
+    fn policy(&self) -> Policy;
 
     /// Executes the request on this node.
     fn execute(
@@ -72,23 +47,8 @@ pub(super) struct Write {
 impl Request for Write {
     type Response = WriteResponse;
 
-    fn is_idempotent(&self) -> bool {
-        self.command.is_idempotent()
-    }
-
-    /// A transaction's coordinator decides whether to wait. A batch splits its series instead, unless
-    /// only the same series can show what an earlier attempt has done.
-    fn waits_for_locks(&self, is_outcome_unknown: bool) -> bool {
-        !matches!(self.command, Command::Transaction(_))
-            && (is_outcome_unknown || !self.command.is_multi_key_series())
-    }
-
-    fn waits_for_capacity(&self) -> bool {
-        admission::is_admitted() && !matches!(self.command, Command::Transaction(_))
-    }
-
-    fn bytes(&self) -> usize {
-        self.command.size()
+    fn policy(&self) -> Policy {
+        Policy::of_command(&self.command)
     }
 
     async fn execute(
@@ -125,10 +85,12 @@ pub(super) struct Read {
 
 impl Request for Read {
     type Response = ReadResponse;
-    const IS_READ: bool = true;
 
-    fn needs_leader(&self) -> bool {
-        self.consistency == Consistency::Linearizable
+    fn policy(&self) -> Policy {
+        match self.consistency {
+            Consistency::Linearizable => Policy::READ,
+            Consistency::Stale => Policy::READ.on_any_replica(),
+        }
     }
 
     async fn execute(
@@ -161,6 +123,10 @@ pub(super) struct ClusterRequest(pub ClusterCommand);
 impl Request for ClusterRequest {
     type Response = ClusterOutcome;
 
+    fn policy(&self) -> Policy {
+        Policy::WRITE
+    }
+
     async fn execute(
         self,
         store: &LocalStore,
@@ -190,7 +156,10 @@ pub(super) struct RateShares {
 
 impl Request for RateShares {
     type Response = RatesByPrefix;
-    const IS_READ: bool = true;
+
+    fn policy(&self) -> Policy {
+        Policy::READ
+    }
 
     async fn execute(self, store: &LocalStore, _: Instant) -> Result<RatesByPrefix, Rejection> {
         store.rate_shares(self.node, self.demand)
@@ -217,6 +186,10 @@ pub(super) struct TransferLeadership {
 
 impl Request for TransferLeadership {
     type Response = ();
+
+    fn policy(&self) -> Policy {
+        Policy::WRITE
+    }
 
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<(), Rejection> {
         store.transfer_leadership(self.group, self.to, deadline).await

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use kvapi::scan::ScanOrder;
 use kvcore::partition::Record;
+use kvcore::routing::{Network, Ticket, candidates};
 use kvcore::transaction::driver::LockWait;
 use kvcore::{GroupId, Overload, Rejection};
 use parking_lot::Mutex;
@@ -315,10 +316,19 @@ impl Router {
                 }
 
                 let group = GroupId::of_partition(partition);
-                let choose = |attempts: &[NodeId]| self.choose(&view, group, None, attempts);
+                let choose = |attempts: &[NodeId]| {
+                    candidates::choose(self, &view.state, group, None, attempts)
+                };
                 let untried = choose(attempts.get(&partition).map_or(&[], Vec::as_slice));
-                let mut node = untried
-                    .filter(|node| !self.should_skip(&view, group, *node, leader_change_deadline));
+                let mut node = untried.filter(|node| {
+                    !candidates::should_skip(
+                        self,
+                        &view.state,
+                        group,
+                        *node,
+                        leader_change_deadline,
+                    )
+                });
                 if node.is_none() {
                     // Every candidate has been tried: an election is in progress, or no node is
                     // reachable.
@@ -330,7 +340,7 @@ impl Router {
             }
 
             if needs_backoff {
-                admission::note_election();
+                admission::Ticket::current().note_election();
                 sleep(backoff.next_delay()).await;
             }
 
@@ -362,7 +372,8 @@ impl Router {
             }
 
             self.note_failures(&partitions);
-            leader_change_deadline.get_or_insert_with(|| self.leader_change_deadline(deadline));
+            leader_change_deadline
+                .get_or_insert_with(|| candidates::leader_change_deadline(self, deadline));
             // Quick rejections do not raise the timeout, or one hung node could use up the deadline.
             if began.elapsed() >= attempt_timeout / 2 {
                 attempt_timeout = (attempt_timeout * 2).min(RESPONSE_TIMEOUT_MAX);

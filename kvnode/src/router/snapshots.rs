@@ -6,6 +6,8 @@ use std::time::Instant;
 
 use futures_util::future::{join_all, try_join_all};
 use kvcore::partition::transaction::Holder;
+use kvcore::routing::Policy;
+use kvcore::routing::candidates;
 use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, Cluster};
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::Runtime;
@@ -33,10 +35,9 @@ struct ReadSnapshot {
 
 impl Request for ReadSnapshot {
     type Response = SnapshotResponse;
-    const IS_READ: bool = true;
 
-    fn bytes(&self) -> usize {
-        self.request.size()
+    fn policy(&self) -> Policy {
+        Policy::READ.with_bytes(self.request.size())
     }
 
     async fn execute(
@@ -65,7 +66,10 @@ pub(super) struct IsUncommitted(pub Holder);
 
 impl Request for IsUncommitted {
     type Response = bool;
-    const IS_READ: bool = true;
+
+    fn policy(&self) -> Policy {
+        Policy::READ
+    }
 
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<bool, Rejection> {
         serve::is_uncommitted(store, self.0, deadline).await
@@ -178,7 +182,8 @@ impl Router {
         let Some(view) = self.view() else { return Vec::new() };
         let mut batches: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (index, partition) in partitions.enumerate() {
-            let leader = self.choose(&view, GroupId::of_partition(partition), None, &[]);
+            let leader =
+                candidates::choose(self, &view.state, GroupId::of_partition(partition), None, &[]);
             if let Some(leader) = leader.filter(|_| self.first_failing(&[partition]).is_none()) {
                 batches.entry(leader).or_default().push(index);
             }

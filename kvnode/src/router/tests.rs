@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use kvapi::scan::ScanOrder;
 use kvcore::message::PeerMessage;
 use kvcore::partition::{Action, Command, Condition, IdempotencyKey, Write, WriteOutcome};
+use kvcore::routing::Network;
 use kvcore::transaction::Transaction;
 use kvcore::{Event, Faults, GroupId, Overload, Rejection, Reply, Version};
 use placement::{Epoch, NodeId};

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvcore::cluster::Health;
+use kvcore::routing::Policy;
 use kvcore::{GroupId, Overload, Rejection};
 use kvredis::script::{Script, ScriptId};
 use kvredis::transaction::{Scope, Transaction, Verdict};
@@ -28,8 +29,8 @@ struct Transact {
 impl Request for Transact {
     type Response = Verdict;
 
-    fn bytes(&self) -> usize {
-        self.transaction.size()
+    fn policy(&self) -> Policy {
+        Policy::WRITE.with_bytes(self.transaction.size())
     }
 
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Verdict, Rejection> {

@@ -4,13 +4,11 @@
 //! with an unknown outcome.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use kvcore::routing::candidates::AVOIDED_FOR;
 use parking_lot::RwLock;
 use placement::NodeId;
-
-/// How long a node is avoided. If it still hangs after that, node heartbeats will have detected it.
-const AVOIDED_FOR: Duration = Duration::from_secs(5);
 
 /// When each node last failed to respond. Normally empty.
 #[derive(Debug, Default)]

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+pub use kvcore::routing::{CallError, NotSent};
 use metrics::{Counter, Histogram, counter, histogram};
 use parking_lot::Mutex;
-use thiserror::Error;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 
@@ -31,36 +31,6 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 const PENDING_MAX: usize = 16 << 10;
 /// Interval for checking whether callers still wait on a superseded connection.
 const DRAIN_POLL: Duration = Duration::from_millis(100);
-
-/// The reason why a request got no response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum CallError {
-    /// No byte of the request left this node: it was not applied.
-    #[error("the request was not sent: {0}")]
-    NotSent(NotSent),
-    /// The connection ended after the request was sent: its outcome is unknown.
-    #[error("the connection closed before the response arrived")]
-    Lost,
-    /// The deadline passed after the request was sent: its outcome is unknown.
-    #[error("timed out waiting for the response")]
-    Deadline,
-}
-
-/// Why a request was not sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum NotSent {
-    #[error("the node is not registered in the cluster")]
-    UnknownNode,
-    #[error("the node cannot be reached")]
-    Unreachable,
-    #[error("too many requests are queued for the node")]
-    Overloaded,
-    #[error("the deadline passed while the request was queued")]
-    Expired,
-    /// The request exceeds the frame size limit.
-    #[error("the request is too large")]
-    TooLong,
-}
 
 type CallResult = Result<PeerResponse, CallError>;
 

@@ -49,6 +49,8 @@ pub enum Observation {
     Read { keys: usize, is_leased: bool },
     /// A read has passed the locks of uncommitted transactions.
     LockPassed,
+    /// A read has found a value that has expired only by the leader's clock.
+    ExpiryMet,
     /// A read waits for a lock.
     LockWait,
 }

@@ -139,6 +139,7 @@ fn every_invariant_holds_in_every_profile() {
         ("lease reads", counters.lease_reads),
         ("reads after a round", counters.round_reads),
         ("reads served by followers", counters.follower_reads),
+        ("calls that missed their leader", counters.requests_misrouted),
         ("events delivered to watchers", counters.events_delivered),
         ("writes to read-only partitions", counters.read_only_rejections),
         ("restarted watches", counters.watches_restarted),

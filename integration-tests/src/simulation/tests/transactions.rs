@@ -314,6 +314,8 @@ fn a_decision_outlives_an_intent_whose_resolves_are_lost() -> TestResult {
     script.commit(vec![append(&a, "x"), append(&home, "x")])?;
     script.world().run_for(7 * SECONDS)?;
     assert_eq!((script.world().oracle.transactions.intents(), script.decisions()), (1, 1));
+
+    script.world().transactions.scripted_faults.clear();
     assert_eq!(script.get(&a)?, "x");
     script.finish()
 }

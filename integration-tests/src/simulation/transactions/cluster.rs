@@ -62,7 +62,7 @@ impl Runtime for Task {
     }
 
     fn level(&self) -> Level {
-        self.frame(|frame| frame.level)
+        self.frame(|frame| frame.view.as_ref().map_or(Level::INITIAL, |view| view.level))
     }
 
     fn faults(&self) -> Faults {
@@ -86,6 +86,8 @@ impl Runtime for Task {
                 Observation::CutDrains => &mut counters.backup_drains,
                 Observation::ReadOnlyDrains => &mut counters.read_only_drains,
                 Observation::LockWait => &mut counters.read_lock_waits,
+                Observation::ExpiryMet => &mut counters.expiries_met,
+                Observation::Read { is_leased: false, .. } => &mut counters.round_reads,
                 Observation::Retry(_) | Observation::Read { .. } => return,
             } += 1;
         });

@@ -1,14 +1,17 @@
-//! Transactions and cuts. Simulated processes run the same [`kvcore::transaction`] code as `kvnode`.
+//! Reads, transactions and cuts. Simulated processes run the same [`kvcore::transaction`] and
+//! [`kvcore::routing`] code as `kvnode`.
 //!
 //! - `workload`: the clients, which have keys of their own;
-//! - `cluster` and `router`: calls to a partition's leader, and their faults;
+//! - `reads`: the reads of all clients;
+//! - `cluster`, `network` and `router`: calls to a partition's leader, and their faults;
 //! - `replica`: the leader's side; `recovery`: its periodic sweeps;
 //! - `tasks`: the executor on which all of these run.
 //!
-//! Their random choices come from a generator of their own. A run without transactions therefore
-//! does not depend on this module.
+//! Their random choices come from a generator of their own.
 
 mod cluster;
+mod network;
+mod reads;
 mod recovery;
 mod replica;
 mod router;
@@ -56,8 +59,7 @@ pub struct ProcessTransactions {
     /// The records that this node keeps for backups.
     pub cuts: BTreeMap<(CutId, PartitionId), BTreeMap<Bytes, Bytes>>,
     driver: Arc<Mutex<DriverState>>,
-    /// The node that has last served each partition.
-    leaders: BTreeMap<PartitionId, usize>,
+    pub(crate) routes: Arc<network::Routes>,
     /// The intents that are being recovered.
     recoveries: BTreeSet<(PartitionId, TransactionId)>,
     /// The reads that wait for the release of a lock.

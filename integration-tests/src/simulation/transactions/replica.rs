@@ -2,7 +2,7 @@
 //! takes some time, in which the core runs.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::partition::transaction::{Holder, Intent, Lock};
@@ -10,9 +10,9 @@ use kvcore::partition::{Command, Need, RecordMap, WriteOutcome};
 use kvcore::read_gate::{ReadGate, ReadTicket};
 use kvcore::transaction::driver::Cluster;
 use kvcore::transaction::runtime::{Runtime, cutoff, timeout_at};
-use kvcore::transaction::serve::{self, Found, Query, QueryError, Replica, Rows, Store};
+use kvcore::transaction::serve::{self, Cached, Found, Query, QueryError, Replica, Rows, Store};
 use kvcore::write_delay::WriteDelay;
-use kvcore::{Event, GroupId, LogIndex, Rejection, Reply, Time, codec};
+use kvcore::{Event, Generation, GroupId, LogIndex, Rejection, Reply, Time, codec};
 use placement::PartitionId;
 use serde::de::DeserializeOwned;
 
@@ -20,8 +20,10 @@ use super::router::{Call, Served};
 use super::tasks::{Oneshot, Task};
 use crate::simulation::invariants::transactions::rows_with_prefix;
 use crate::simulation::profile::MICROS;
-use crate::simulation::reads::RENEW_WITHIN;
 use crate::simulation::world::{Requester, World};
+
+/// A read renews the lease if less than this time remains.
+const RENEW_WITHIN: Duration = Duration::from_millis(250);
 
 /// A replica's rows and its time at one instant.
 pub(super) struct Snapshot(RecordMap, u64);
@@ -35,10 +37,7 @@ impl Task {
     ) -> Result<Served, Rejection> {
         Ok(match call {
             Call::Write(command) => Served::Write(self.write(partition, command, deadline).await?),
-            Call::Get(key) => {
-                let wait_until = serve::lock_deadline(self, deadline);
-                Served::Get(serve::read_key(self, partition, &key, wait_until, deadline).await?)
-            }
+            Call::Get(key) => Served::Get(self.serve_get(partition, &key, deadline).await?),
             Call::Snapshot(request) => {
                 let limit = serve::SharedLimit::of([&request]);
                 let request = Arc::new(request);
@@ -54,8 +53,10 @@ impl Task {
                 Served::IsUncommitted(serve::is_uncommitted(self, holder, deadline).await?)
             }
             Call::ReadIndex => {
-                let read = async |replica: Replica| Ok(replica.gate.applied());
-                Served::ReadIndex(serve::as_leader(self, partition, 0, deadline, read).await?)
+                Served::ReadIndex(match serve::read_index_under_lease(self, partition) {
+                    Some(index) => index,
+                    None => serve::read_index(self, partition, deadline).await?,
+                })
             }
             Call::WritingLocks => {
                 let read = async |replica: Replica| Ok(self.read_point(&replica).await.0);
@@ -164,6 +165,26 @@ impl Store for Task {
     async fn record(&self, replica: &Replica, key: &Bytes) -> Result<Option<Bytes>, Rejection> {
         let key = key.clone();
         Ok(self.read_rows(replica, move |rows| rows.records.get(&key).cloned()).await)
+    }
+
+    async fn cached_row(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        key: &[u8],
+    ) -> Result<Cached, Rejection> {
+        if self.frame(|frame| frame.rng.chance(100)) {
+            return Ok(Cached::Miss);
+        }
+
+        let installation = generation.without_system();
+        let replica = Replica { partition, gate: self.gate(partition)?, generation: installation };
+        let key = Bytes::copy_from_slice(key);
+        let read = move |rows: &RecordMap| match generation == installation {
+            true => rows.records.get(&key).cloned(),
+            false => rows.system.get(&key).cloned(),
+        };
+        Ok(Cached::Hit(self.read_rows(&replica, read).await))
     }
 
     async fn system_row<T: DeserializeOwned + Send + 'static>(

@@ -1,16 +1,18 @@
-//! Routes calls to a partition's leader, over a network that delays, loses and duplicates them.
+//! Carries the calls of the [routing loop](kvcore::routing) over a network that delays, loses and duplicates them.
 
 use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::partition::transaction::{Holder, Lock};
 use kvcore::partition::{Command, WriteOutcome};
+use kvcore::routing::{
+    self, Attempt, AttemptResult, CallError, NotSent, Policy, RequestOptions, RouteError,
+};
 use kvcore::transaction::StepError;
-use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, BACKOFF_MAX, BACKOFF_MIN, LockWait};
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
-use kvcore::transaction::runtime::{Runtime, timeout_at};
+use kvcore::transaction::runtime::timeout_at;
 use kvcore::{GroupId, LogIndex, Overload, Rejection};
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 
 use super::cluster::Error;
 use super::tasks::{Oneshot, Task};
@@ -54,7 +56,7 @@ pub enum CallFault {
     Overload,
 }
 
-/// A fault for the next matching call to a partition.
+/// A fault for the next matching call to a partition's leader.
 #[derive(Clone, Copy, Debug)]
 pub struct ScriptedFault {
     pub partition: PartitionId,
@@ -73,78 +75,87 @@ struct Envelope {
 }
 
 impl Task {
-    /// Executes a call on a partition's leader, and retries for as long as that is safe.
+    /// Executes a call on a partition's leader.
     pub(super) async fn route(
         &self,
         partition: PartitionId,
         call: Call,
         deadline: Instant,
     ) -> Result<Served, Error> {
-        let is_idempotent = !matches!(&call, Call::Write(command) if !command.is_idempotent());
-        let mut backoff = BACKOFF_MIN;
-        let mut is_outcome_unknown = false;
-        let mut lock_wait = LockWait::default();
-        let error = loop {
-            let soon = deadline.min(self.now() + ATTEMPT_TIMEOUT);
-            let timeout = self.until(if is_idempotent { soon } else { deadline });
-            let error = match self.attempt(partition, call.clone(), timeout).await {
-                Ok(served) => return Ok(served),
-                Err(rejection) => step_error(&rejection),
-            };
-            is_outcome_unknown |= error == StepError::Unknown && matches!(call, Call::Write(_));
-            let after_backoff = Some(self.now() + backoff).filter(|at| *at < deadline);
-            let is_step = matches!(call, Call::Write(Command::Transaction(_)));
-            let retry_at = match error {
-                StepError::Locked { is_overdue } if !is_step => {
-                    lock_wait.next_attempt(self, (partition, is_overdue), 0, deadline).ok()
-                }
-                StepError::Unavailable => after_backoff,
-                StepError::Unknown => after_backoff.filter(|_| is_idempotent),
-                StepError::Locked { .. } | StepError::Rejected => None,
-            };
-            let Some(retry_at) = retry_at else { break error };
-            self.sleep_until(retry_at).await;
-            backoff = (2 * backoff).min(BACKOFF_MAX);
-        };
-        Err(Error(if is_outcome_unknown { StepError::Unknown } else { error }))
+        let routed =
+            self.route_with(partition, call, RequestOptions { direct: false, deadline }).await;
+        Ok(routed?.0)
     }
 
-    /// Sends a call to one node.
-    async fn attempt(
+    pub(super) async fn route_with(
         &self,
         partition: PartitionId,
         call: Call,
-        timeout: u64,
-    ) -> Result<Served, Rejection> {
-        let from = self.node;
-        let response = Oneshot::new();
-        let envelope =
-            Envelope { from, partition, call, timeout, response: Some(response.clone()) };
-        let to = self.with(move |world| world.send_call(envelope)).await;
-        let Some(to) = to else {
-            // The presumed leader may be gone for good.
-            self.update(move |world| world.local(from).leaders.retain(|it, _| *it != partition));
-            return Err(Rejection::ShuttingDown);
+        options: RequestOptions,
+    ) -> Result<(Served, NodeId), RouteError<Error>> {
+        let policy = match &call {
+            Call::Write(command) => Policy::of_command(command),
+            Call::Get(_)
+            | Call::Snapshot(_)
+            | Call::ResumeWrites(_)
+            | Call::IsUncommitted(_)
+            | Call::ReadIndex
+            | Call::WritingLocks => Policy::READ,
         };
-        let response = timeout_at(self, self.after(timeout), response.receive()).await;
-        let response = response.unwrap_or(Err(Rejection::OutcomeUnknown));
-        if matches!(response, Ok(_) | Err(Rejection::Locked { .. })) {
-            self.update(move |world| world.local(from).leaders.extend([(partition, to)]));
-        } else {
-            self.update(move |world| world.local(from).leaders.retain(|it, _| *it != partition));
+        let attempt =
+            |Attempt { to, deadline, .. }| self.call(to, partition, call.clone(), deadline);
+        routing::route(self, &(), (GroupId::of_partition(partition), policy), options, attempt)
+            .await
+    }
+
+    /// Sends a call to one node.
+    pub(super) async fn call(
+        &self,
+        to: NodeId,
+        partition: PartitionId,
+        call: Call,
+        deadline: Instant,
+    ) -> AttemptResult<Served> {
+        let timeout = self.until(deadline);
+        if timeout == 0 {
+            return Err(CallError::NotSent(NotSent::Expired));
         }
-        response
+
+        let response = Oneshot::new();
+        let envelope = Envelope {
+            from: self.node,
+            partition,
+            call,
+            timeout,
+            response: Some(response.clone()),
+        };
+        let sent = self.with(move |world| world.send_call(to, envelope)).await;
+        sent.ok_or(CallError::NotSent(NotSent::Unreachable))?;
+        timeout_at(self, deadline, response.receive()).await.ok_or(CallError::Deadline)
+    }
+}
+
+impl From<RouteError<Self>> for Error {
+    fn from(error: RouteError<Self>) -> Self {
+        Self(match error {
+            RouteError::NoLeader | RouteError::NotLeader(_) => StepError::Unavailable,
+            RouteError::OutcomeUnknown => StepError::Unknown,
+            RouteError::Rejected(Rejection::Locked { is_overdue }) => {
+                StepError::Locked { is_overdue }
+            }
+            RouteError::NotInitialised | RouteError::TooLong | RouteError::Rejected(_) => {
+                StepError::Rejected
+            }
+            RouteError::WaitEnded(error) => error.0,
+        })
     }
 }
 
 impl World {
-    /// Sends a call to the presumed leader. Returns that node, unless it is unreachable.
-    fn send_call(&mut self, envelope: Envelope) -> Option<usize> {
-        let Envelope { from, partition, .. } = envelope;
-        // A node keeps calling a deposed leader until a call fails.
-        let known = self.local(from).leaders.get(&partition).copied();
-        let any = self.transactions.rng.index(self.nodes.len());
-        let to = known.or_else(|| self.leader(GroupId::of_partition(partition))).unwrap_or(any);
+    /// Sends a call. Returns `None` if the node is unreachable.
+    fn send_call(&mut self, to: NodeId, envelope: Envelope) -> Option<()> {
+        let from = envelope.from;
+        let to = self.nodes.iter().position(|node| node.id == to)?;
         let node = &self.nodes[to];
         if node.process.is_none() || node.lost || self.network.is_cut(from, to, self.now) {
             return None;
@@ -169,14 +180,17 @@ impl World {
                 self.serve_call(to, Envelope { response: None, ..envelope }, latency);
             }
         }
-        Some(to)
+        Some(())
     }
 
     fn call_fault(&mut self, envelope: &Envelope, to: usize) -> Option<CallFault> {
+        let has_scripts = !self.transactions.scripted_faults.is_empty();
+        let is_to_leader =
+            has_scripts && self.leader(GroupId::of_partition(envelope.partition)) == Some(to);
         let scripted = &mut self.transactions.scripted_faults;
         let matches =
             |it: &ScriptedFault| it.partition == envelope.partition && (it.matches)(&envelope.call);
-        if let Some(index) = scripted.iter().position(matches) {
+        if let Some(index) = scripted.iter().position(matches).filter(|_| is_to_leader) {
             return Some(scripted.remove(index).fault);
         }
         if self.is_healing || envelope.from == to {
@@ -219,19 +233,5 @@ impl World {
                 }
             });
         });
-    }
-}
-
-fn step_error(rejection: &Rejection) -> StepError {
-    match rejection {
-        Rejection::OutcomeUnknown => StepError::Unknown,
-        Rejection::Locked { is_overdue } => StepError::Locked { is_overdue: *is_overdue },
-        Rejection::NotInitialised
-        | Rejection::NotLeader { .. }
-        | Rejection::NoReplica { .. }
-        | Rejection::Overwritten
-        | Rejection::DeadlineExceeded
-        | Rejection::ShuttingDown => StepError::Unavailable,
-        _ => StepError::Rejected,
     }
 }

@@ -13,10 +13,11 @@ use futures_util::future::LocalBoxFuture;
 use kvcore::cluster::ClusterState;
 use kvcore::read_gate::ReadGate;
 use kvcore::transaction::driver::DriverState;
-use kvcore::{Faults, GroupId, Level, Time};
+use kvcore::{Faults, GroupId, Time};
 use parking_lot::Mutex;
 use placement::NodeId;
 
+use super::network::Routes;
 use crate::simulation::report::Violation;
 use crate::simulation::rng::Rng;
 use crate::simulation::world::{SimEvent, World};
@@ -60,7 +61,7 @@ pub(super) struct Frame {
     pub now: u64,
     pub core_time: Time,
     pub cluster_ms: u64,
-    pub level: Level,
+    pub view: Option<Arc<ClusterState>>,
     pub gates: Vec<(GroupId, Arc<ReadGate>)>,
     pub rng: Rng,
     new_timers: Vec<(u64, Oneshot<()>)>,
@@ -76,6 +77,7 @@ pub(super) struct Task {
     pub initial_state: Arc<ClusterState>,
     pub faults: Faults,
     pub driver: Arc<Mutex<DriverState>>,
+    pub routes: Arc<Routes>,
     executor: Arc<Executor>,
 }
 
@@ -121,6 +123,7 @@ impl World {
             initial_state: Arc::clone(&self.initial_state),
             faults: self.setup.faults,
             driver: Arc::clone(&process.transactions.driver),
+            routes: Arc::clone(&process.transactions.routes),
             executor: Arc::clone(&tasks.executor),
         };
         let waker = Waker::from(Arc::new(TaskWaker(id, Arc::downgrade(&tasks.executor))));
@@ -165,7 +168,7 @@ impl World {
             now: self.now,
             core_time,
             cluster_ms: process.clock.unix_ms(core_time),
-            level: process.core.view().map_or(Level::INITIAL, |view| view.level),
+            view: process.core.view().cloned(),
             gates: process.gates.iter().map(|(group, gate)| (*group, Arc::clone(gate))).collect(),
             rng: Rng::new(self.transactions.rng.draw()),
             new_timers: Vec::new(),

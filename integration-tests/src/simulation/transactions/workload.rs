@@ -13,10 +13,12 @@ use kvcore::partition::{
     Action, Command, Condition, IdempotencyKey, Lifetime, Record, StoredResult, Write,
     WriteOutcome, WriteResult,
 };
+use kvcore::routing::RequestOptions;
+use kvcore::routing::reads::read_as_follower;
 use kvcore::transaction::cut::HOLD_TIMEOUT;
 use kvcore::transaction::driver::{self, Allowance, Cluster, cleanup};
 use kvcore::transaction::runtime::Runtime;
-use kvcore::transaction::{Outcome, StepError, Transaction, serve};
+use kvcore::transaction::{Outcome, StepError, Transaction};
 
 use super::cluster::Error;
 use super::router::{Call, Served};
@@ -303,18 +305,16 @@ impl Task {
                 return outcome.unwrap_or(Outcome::NotApplied(partition));
             }
             Operation::Write(write) => Call::Write(Command::Write(write)),
-            Operation::Get(key) => Call::Get(key),
+            Operation::Get(key) => {
+                let record =
+                    self.read(partition, key, RequestOptions { direct: false, deadline }).await;
+                return record.map_or(Outcome::NotApplied(partition), read);
+            }
             Operation::FollowerGet(key) => {
-                let index = self.route(partition, Call::ReadIndex, deadline).await;
-                // The replica may catch up meanwhile.
-                self.sleep(self.random() % (5 * MILLIS)).await;
-                if let Ok(Served::ReadIndex(index)) = index
-                    && let Some(record) =
-                        serve::read_as_follower(&**self, partition, &key, index).await
-                {
-                    return read(record);
+                match read_as_follower(&**self, partition, &key, deadline).await {
+                    Some(record) => return read(record),
+                    None => Call::Get(key),
                 }
-                Call::Get(key)
             }
         };
         match self.route(partition, call, deadline).await {

@@ -13,6 +13,7 @@ use crate::partition::RecordHead;
 use crate::partition::transaction::Lock;
 use crate::rejection::Rejection;
 use crate::transaction::reads::must_wait;
+use crate::transaction::runtime::Observation;
 
 /// What a replica stores for a key.
 pub struct Stored {
@@ -56,6 +57,10 @@ pub async fn read_key<S: Store>(
             }
             waited_for = Some(lock.holder);
         } else if needs_tick && !has_ticked {
+            store.observe(Observation::ExpiryMet);
+            if store.faults().expiry_unlogged() {
+                return Ok(None);
+            }
             store.commit_tick(partition, deadline).await?;
             has_ticked = true;
         } else {

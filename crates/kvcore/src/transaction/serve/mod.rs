@@ -5,10 +5,12 @@
 //! first. A read writes to the log only to record that a value has expired.
 //!
 //! - `key`: reads of one key.
+//! - `lease`: the reads of one key that need only memory.
 //! - `snapshot`: reads of several keys of a partition.
 //! - `locks`: waiting for locks.
 
 mod key;
+mod lease;
 mod locks;
 mod snapshot;
 
@@ -19,6 +21,9 @@ use bytes::Bytes;
 use placement::PartitionId;
 
 pub use self::key::{Stored, expires_ms, read_as_follower, read_key, read_stored};
+pub use self::lease::{
+    Cached, may_be_locked, read_index, read_index_under_lease, read_under_lease,
+};
 pub use self::locks::{
     Holders, is_uncommitted, lock_deadline, reject_if_stuck, wait_for_holders, wait_for_key,
 };
@@ -71,6 +76,14 @@ pub trait Store: Runtime {
         replica: &Replica,
         key: &Bytes,
     ) -> impl Future<Output = Result<Option<Bytes>, Rejection>> + Send;
+
+    /// Reads a row from memory. On a real node, the future is ready immediately.
+    fn cached_row(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        key: &[u8],
+    ) -> impl Future<Output = Result<Cached, Rejection>> + Send;
 
     /// Reads and decodes a system row.
     fn system_row<T: serde::de::DeserializeOwned + Send + 'static>(

@@ -6,15 +6,10 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Instant;
 
-use kvcore::Rejection;
 use placement::NodeId;
-use tokio::time::timeout_at;
 
-use crate::transport::CallError;
-
-pub(super) type AttemptResult<T> = Result<Result<T, Rejection>, CallError>;
+use super::AttemptResult;
 
 /// The attempts in progress, at most one on each node.
 pub(super) struct ReadAttempts<F> {
@@ -33,13 +28,9 @@ impl<T, F: Future<Output = AttemptResult<T>>> ReadAttempts<F> {
         }
     }
 
-    /// Waits until the attempt on `node` ends, or another attempt succeeds. Returns `None` at `until`.
-    pub async fn wait(
-        &mut self,
-        node: NodeId,
-        until: Instant,
-    ) -> Option<(NodeId, AttemptResult<T>)> {
-        timeout_at(until.into(), poll_fn(|context| self.poll(node, context))).await.ok()
+    /// Waits until the attempt on `node` ends, or another attempt succeeds.
+    pub async fn wait(&mut self, node: NodeId) -> (NodeId, AttemptResult<T>) {
+        poll_fn(|context| self.poll(node, context)).await
     }
 
     fn poll(
