@@ -15,7 +15,7 @@ use kvcore::partition::EntryPayload;
 use kvcore::partition::transaction::CutId;
 use kvcore::transaction::reads::{KeyRequest, SnapshotRequest};
 use kvcore::{GroupId, Level, Revision, Settings, codec};
-use kvnode::rpc::events::EventCursor;
+use kvcore::watch::events::EventCursor;
 use kvnode::rpc::messages::{PeerRequest, PeerResponse};
 use kvnode::rpc::scan::KeyRange;
 use kvnode::rpc::transactions::CutRetention;

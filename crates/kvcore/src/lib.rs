@@ -10,7 +10,8 @@
 //! To read the crate, start with `event` (the interface) and `node` (the event loop). `group` has
 //! one replica of a Raft group, and `partition` and `cluster` have the two state machines.
 //! `transaction` has the coordinators of transactions and cuts, which a driver runs beside the core,
-//! and `routing` takes their calls and all other requests to the leaders.
+//! and `routing` takes their calls and all other requests to the leaders. `watch` follows the
+//! partitions' changes.
 //!
 //! The core keeps these invariants under any driver:
 //!
@@ -53,6 +54,7 @@ pub mod storage;
 pub mod test_store;
 pub mod time;
 pub mod transaction;
+pub mod watch;
 pub mod write_delay;
 
 pub use clocks::{ClusterClock, JITTER_MS, TimeCheckpoint, TimelineId, TimelineSample};

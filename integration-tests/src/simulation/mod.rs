@@ -7,8 +7,7 @@
 //! - [`clients`], [`journal`], [`watchers`], [`nemesis`], [`operator`]: the workload and the
 //!   faults;
 //! - [`wall_clocks`]: wrong clocks, their steps and their corrections;
-//! - [`reads`], [`followers`]: lease reads, quorum reads and follower reads;
-//! - [`transactions`]: transactions, the recovery of their locks, and the cuts of backups;
+//! - [`transactions`]: routing, reads, watches, transactions, the recovery of their locks, and the cuts of backups;
 //! - [`recovery`]: permanent loss of a majority, and recovery from it;
 //! - [`handshakes`]: peer admission and fencing; [`copied_disks`]: cloned disks, restored disks and
 //!   rival recoveries;

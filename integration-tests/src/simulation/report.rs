@@ -125,6 +125,10 @@ counters! {
     events_delivered,
     /// Watches that restarted because their history was lost.
     watches_restarted,
+    /// Watchers' queues that were dropped for lack of memory.
+    watch_rewinds,
+    /// Pages that watchers have read to catch up.
+    watch_pages,
     /// Writes rejected because their partition was read-only.
     read_only_rejections,
     /// Writes acknowledged.

@@ -23,3 +23,4 @@ mod test_cluster;
 mod timeouts;
 mod transactions;
 mod transfers;
+mod watches;

@@ -350,7 +350,6 @@ impl World {
                 Reply::Done => self.counters.transfers += 1,
                 _ => self.counters.transfers_given_up += 1,
             },
-            Requester::Watcher(watcher) => self.handle_retention_reply(watcher, &reply),
             Requester::Operator(kind) => self.handle_operator_reply(kind, &reply)?,
             Requester::Task(task) => task.send(self, reply),
             Requester::Script => {

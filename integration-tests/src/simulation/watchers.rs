@@ -1,161 +1,240 @@
-//! Simulated watchers. Each polls random replicas of its partition for new events, and must receive
-//! every change once and in order. A watcher sometimes sleeps until its events are discarded, and
-//! must then be notified that history was lost.
+//! A simulated watcher, and the replicas' side of its watch.
+//!
+//! The watcher connects to one node after another with its last token, and must receive every change
+//! once and in order. It sometimes stays away until its events are discarded, and must then be
+//! notified that history was lost.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvcore::partition::{
-    Change, Command, EventAvailability, KeyEvent, PartitionState, RecordMap, WriteOutcome,
-};
-use kvcore::{Event, GroupId, Level, Reply, Version};
+use bytes::Bytes;
+use kvcore::partition::{Change, EventAvailability, KeyEvent, Prefixes};
+use kvcore::watch::events::{EventCursor, EventsFound, PartitionUpdate};
+use kvcore::watch::{History, Notification, Position, Scope, Subscription};
+use kvcore::{GroupId, Version};
 use placement::PartitionId;
 
 use super::invariants::oracle::KeyChange;
 use super::profile::{MILLIS, SECONDS};
 use super::report::Violation;
-use super::world::{Requester, SimEvent, World};
+use super::world::{SimEvent, World};
 
-/// How long a watcher asks the partition to retain events.
-const RETENTION: u64 = 3 * SECONDS;
-/// How often a watcher renews the retention.
-const RENEW_INTERVAL: u64 = SECONDS;
-/// A replica serves no events if its leader has been silent for longer than this.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+/// A replica reports that it may be missing events if its leader has been silent for longer than this.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// A client that watches one partition.
-#[derive(Clone, Debug)]
+const PREFIXES: [&str; 5] = ["", "", "key-", "key-1", "{journal}"];
+
+/// The watcher's own state, which outlasts its connections.
+#[derive(Debug, Default)]
 pub struct Watcher {
-    partition: PartitionId,
-    cursor: Option<Cursor>,
+    /// The number of the last connection, and when it ends.
+    connection: u64,
+    connected_until: u64,
+    prefix: Bytes,
+    token: Option<Position>,
+    partitions: BTreeMap<PartitionId, Received>,
 }
 
-/// A watcher's position in the event history.
-#[derive(Clone, Copy, Debug)]
-struct Cursor {
-    after: Version,
-    kept_since: Version,
-    kept_at: u64,
-    /// The number of recoveries when the watch started. Versions are not comparable across a
-    /// recovery.
-    recoveries: usize,
+/// What the watcher has received from one partition.
+#[derive(Debug)]
+struct Received {
+    /// The events up to this version, which ends a command, have been checked.
+    checked: Version,
+    /// The version in the last token.
+    token: Version,
+    events: Vec<KeyEvent>,
+}
+
+/// A watcher's request, and the conditions under which it is served.
+#[derive(Clone, Debug)]
+pub(super) struct Connection {
+    pub number: u64,
+    pub scope: Scope,
+    pub subscription: Subscription,
+    pub from: Option<Position>,
+    pub pool_bytes: usize,
+    /// How often the client stops reading for a round.
+    pub stalls_per_mille: u64,
+    /// How often a tick sees another watch open on a new prefix.
+    pub new_prefixes_per_mille: u64,
 }
 
 impl World {
-    /// Starts one watcher for each partition.
-    pub(super) fn start_watchers(&mut self) {
-        let partitions = self.initial_state.groups().filter_map(GroupId::partition);
-        self.watchers = partitions.map(|partition| Watcher { partition, cursor: None }).collect();
-        for watcher in 0..self.watchers.len() {
-            self.at(SECONDS, SimEvent::WatcherPolls { watcher });
+    pub(super) fn watcher_connects(&mut self) {
+        if self.is_healing {
+            return;
+        }
+
+        if self.watcher.token.is_none() {
+            self.watcher.prefix = PREFIXES[self.rng.index(PREFIXES.len())].into();
+        }
+        let length = self.rng.within(&(SECONDS..4 * SECONDS));
+        let connection = Connection {
+            pool_bytes: 256 << self.rng.index(10),
+            stalls_per_mille: self.rng.within(&(0..300)),
+            new_prefixes_per_mille: self.rng.within(&(0..500)),
+            ..self.new_connection(self.watcher.prefix.clone(), length)
+        };
+        let node = self.rng.index(self.nodes.len());
+        self.serve_watch(node, connection);
+
+        let pause = if self.rng.chance(300) { SECONDS..6 * SECONDS } else { 0..100 * MILLIS };
+        let pause = self.rng.within(&pause);
+        self.after(length + pause, SimEvent::WatcherConnects);
+    }
+
+    /// Ends the watcher's connection, and returns the next one, without any faults.
+    pub(super) fn new_connection(&mut self, prefix: Bytes, length: u64) -> Connection {
+        let watcher = &mut self.watcher;
+        watcher.connection += 1;
+        watcher.connected_until = self.now + length;
+        watcher.prefix = prefix.clone();
+        // The events after the token are sent again.
+        for Received { token, events, .. } in watcher.partitions.values_mut() {
+            events.retain(|event| event.version <= *token);
+        }
+
+        Connection {
+            number: watcher.connection,
+            scope: Scope::of(self.initial_state.ring.partition_bits(), &prefix),
+            subscription: Subscription { prefix, ..Subscription::default() },
+            from: watcher.token.clone(),
+            pool_bytes: usize::MAX,
+            stalls_per_mille: 0,
+            new_prefixes_per_mille: 0,
         }
     }
 
-    pub(super) fn watcher_polls(&mut self, number: usize) -> Result<(), Violation> {
-        if self.is_healing {
+    pub(super) fn is_watcher_connected(&self, connection: u64) -> bool {
+        let watcher = &self.watcher;
+        !self.is_healing && watcher.connection == connection && self.now < watcher.connected_until
+    }
+
+    pub(super) fn watch_token_expires(&mut self, connection: u64) {
+        if self.is_watcher_connected(connection) {
+            self.counters.watches_restarted += 1;
+            self.watcher = Watcher { connection, ..Watcher::default() };
+        }
+    }
+
+    pub(super) fn watcher_receives(
+        &mut self,
+        connection: u64,
+        notifications: Vec<Notification>,
+    ) -> Result<(), Violation> {
+        for notification in notifications {
+            if !self.is_watcher_connected(connection) {
+                break;
+            }
+
+            match notification {
+                Notification::Event(item) => {
+                    self.counters.events_delivered += 1;
+                    let received = self.watcher.partitions.get_mut(&item.partition);
+                    received.expect("a token comes first").events.push(item.event);
+                }
+                Notification::Progress(progress) => {
+                    let token = Position::decode(&progress.token).expect("the token is valid");
+                    self.receive_token(token).map_err(|details| Violation::new("I13", details))?;
+                }
+                Notification::Freshness(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the events since the last token are the changes up to this one.
+    fn receive_token(&mut self, token: Position) -> Result<(), String> {
+        // Versions are not comparable across a recovery.
+        if self.oracle.cluster().is_some_and(|state| History::of(state) != token.history) {
+            self.watch_token_expires(self.watcher.connection);
             return Ok(());
         }
-        let Watcher { partition, cursor } = self.watchers[number].clone();
-        let recoveries = self.oracle.cluster().map_or(0, |state| state.recoveries.len());
-        let cursor = cursor.filter(|cursor| cursor.recoveries == recoveries);
-        self.watchers[number].cursor = cursor;
-        if cursor.is_none_or(|cursor| cursor.kept_at + RENEW_INTERVAL <= self.now) {
-            self.request_retention(number, partition);
+
+        let Watcher { prefix, partitions, .. } = &mut self.watcher;
+        for (partition, version) in token.iter() {
+            let new = Received { checked: version, token: version, events: Vec::new() };
+            let received = partitions.entry(partition).or_insert(new);
+            let is_covered = received.events.iter().all(|event| event.version <= version);
+            if version < received.token || !is_covered {
+                return Err(format!("partition {partition}: {version:?} follows {received:?}"));
+            }
+            received.token = version;
+
+            // A token may fall between two changes of one command.
+            let group = GroupId::of_partition(partition);
+            let mut changes = self.oracle.changes(group, received.checked, version);
+            let checked = changes.last().map_or(received.checked, |change| change.through);
+            if let Some(first) = changes.first().filter(|first| first.after < received.checked) {
+                // So may the watch's start.
+                received.events.retain(|event| event.version > first.through);
+            }
+            changes.retain(|it| it.after >= received.checked && it.key.starts_with(prefix));
+            let events: Vec<_> =
+                received.events.extract_if(.., |event| event.version <= checked).collect();
+            i13_each_change_is_delivered_once(&changes, &events)
+                .map_err(|details| format!("partition {partition}: {details}"))?;
+            received.checked = checked;
         }
-        if let Some(cursor) = cursor {
-            let source = self.rng.index(self.nodes.len());
-            let polled = self.read_events(source, partition, cursor);
-            self.receive_events(number, cursor, polled)?;
-        }
-        let delays = if self.rng.chance(20) { SECONDS..6 * SECONDS } else { MILLIS..100 * MILLIS };
-        let delay = self.rng.within(&delays);
-        self.after(delay, SimEvent::WatcherPolls { watcher: number });
+
+        self.watcher.token = Some(token);
         Ok(())
     }
 
-    fn request_retention(&mut self, watcher: usize, partition: PartitionId) {
-        let group = GroupId::of_partition(partition);
-        let Some(leader) = self.leader(group) else { return };
-        let process = self.nodes[leader].process.as_ref();
-        let level = process.and_then(|process| process.core.view()).map(|view| view.level);
-        if let Some(level) = level.filter(|level| *level >= Level::WATCHES_AND_TOKENS) {
-            let with_touches = level >= Level::TOUCH_EVENTS;
-            let command =
-                Command::KeepEvents { millis: RETENTION / MILLIS, with_touches, bytes_max: 0 };
-            let requester = Requester::Watcher(watcher);
-            self.submit(leader, group, requester, |reply| Event::write(partition, command, reply));
-        }
-    }
-
-    /// Handles the reply to a watcher's `KeepEvents` command.
-    pub(super) fn handle_retention_reply(&mut self, watcher: usize, reply: &Reply) {
-        let Reply::Written(WriteOutcome::EventsKept { after: _, version }) = reply else { return };
-        let now = self.now;
-        let version = *version;
-        let recoveries = self.oracle.cluster().map_or(0, |state| state.recoveries.len());
-        let begun = Cursor { after: version, kept_since: version, kept_at: now, recoveries };
-        let cursor = &mut self.watchers[watcher].cursor;
-        *cursor = Some(cursor.map_or(begun, |cursor| Cursor { kept_at: now, ..cursor }));
-    }
-
-    /// Returns a node's events after the cursor, and the version up to which they are complete.
-    /// Returns `None` if the node cannot serve the watch.
-    fn read_events(
-        &self,
-        source: usize,
-        partition: PartitionId,
-        cursor: Cursor,
-    ) -> Option<(EventAvailability, Vec<KeyEvent>, Version)> {
-        let node = &self.nodes[source];
-        let group = GroupId::of_partition(partition);
-        let process = node.process.as_ref().filter(|_| node.is_running())?;
-        let gate = process.gates.get(&group)?;
-        if !gate.keeps_up(node.clock.local(self.now), SILENCE_MAX) {
-            return None;
-        }
-        let tables = node.disk.visible();
-        let state = tables.replicas.get(&group)?.progress.state;
-        let rows = tables.data.get(&(partition, gate.generation()))?;
-        let mut outlook = state.event_availability(cursor.after, cursor.kept_since);
-        if outlook == EventAvailability::Lost && self.setup.faults.events_incomplete {
-            outlook = EventAvailability::Available;
-        }
-        Some((outlook, events(rows, &state, cursor.after), state.version))
-    }
-
-    fn receive_events(
+    /// Returns one page of a node's events after these cursors.
+    pub(super) fn read_events(
         &mut self,
-        number: usize,
-        cursor: Cursor,
-        polled: Option<(EventAvailability, Vec<KeyEvent>, Version)>,
-    ) -> Result<(), Violation> {
-        let Some((outlook, events, through)) = polled else { return Ok(()) };
-        let watcher = &mut self.watchers[number];
-        match outlook {
-            EventAvailability::NoChanges => {}
-            EventAvailability::Lost => {
-                self.counters.watches_restarted += 1;
-                watcher.cursor = None;
+        node: usize,
+        cursors: &[EventCursor],
+        prefixes: Option<&Prefixes>,
+    ) -> EventsFound {
+        let page_events = 1 << self.rng.index(8);
+        let node = &self.nodes[node];
+        let gates = &node.process.as_ref().expect("tasks end with their process").gates;
+        let tables = node.disk.visible();
+
+        let mut found = EventsFound { confirmations: Some(Vec::new()), ..EventsFound::default() };
+        for cursor in cursors {
+            let EventCursor { partition, after, kept_since, seen } = *cursor;
+            let group = GroupId::of_partition(partition);
+            let (Some(gate), Some(replica)) = (gates.get(&group), tables.replicas.get(&group))
+            else {
+                found.unserved.push(partition);
+                continue;
+            };
+            if !gate.keeps_up(node.clock.local(self.now), SILENCE_MAX) {
+                found.unserved.push(partition);
             }
-            EventAvailability::Available => {
-                self.counters.events_delivered += events.len() as u64;
-                let group = GroupId::of_partition(watcher.partition);
-                watcher.cursor = Some(Cursor { after: through, ..cursor });
-                let changes = self.oracle.changes(group, cursor.after, through);
-                i13_each_change_is_delivered_once(&changes, &events)
-                    .map_err(|details| Violation::new("I13", format!("{cursor:?}: {details}")))?;
+
+            let state = replica.progress.state;
+            let mut update =
+                PartitionUpdate { partition, events: Vec::new(), through: state.version, seen };
+            match state.event_availability(after, kept_since) {
+                _ if cursor.is_probe() => found.updates.push(update),
+                EventAvailability::NoChanges => {}
+                EventAvailability::Lost if !self.setup.faults.events_incomplete => {
+                    found.truncated.push(partition);
+                }
+                EventAvailability::Available | EventAvailability::Lost => {
+                    let Some(rows) = tables.data.get(&(partition, gate.generation())) else {
+                        continue;
+                    };
+                    let (from, to) = KeyEvent::rows_after(after);
+                    let rows = rows.system.range(from..to);
+                    let events = rows.filter_map(|(row, value)| KeyEvent::parse(row, value));
+                    let events = events.filter(|event| event.version <= state.version);
+
+                    update.events = events.take(page_events).collect();
+                    if update.events.len() == page_events {
+                        update.through = update.events[page_events - 1].version;
+                    }
+                    update.events.retain(|event| prefixes.is_none_or(|it| it.matches(event)));
+                    found.updates.push(update);
+                }
             }
         }
-        Ok(())
+        found
     }
-}
-
-fn events(rows: &RecordMap, state: &PartitionState, after: Version) -> Vec<KeyEvent> {
-    let (from, to) = KeyEvent::rows_after(after);
-    let rows = rows.system.range(from..to);
-    let events = rows.filter_map(|(row, value)| KeyEvent::parse(row, value));
-    // Skip touches, which change only the TTL.
-    let is_reported = |change| matches!(change, Change::Put | Change::Deleted | Change::Expired);
-    events.filter(|event| event.version <= state.version && is_reported(event.change)).collect()
 }
 
 /// I13: the events match the committed changes, in order and exactly once.

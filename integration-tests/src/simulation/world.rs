@@ -65,8 +65,8 @@ pub(crate) enum SimEvent {
     ClientTimesOut { request: usize },
     /// A response reaches its client.
     ResponseArrives { attempt: Attempt, response: Response },
-    /// A watcher polls for new events.
-    WatcherPolls { watcher: usize },
+    /// The watcher connects to a node.
+    WatcherConnects,
     /// The clients of transactions start some requests.
     Burst,
     /// A task of a process may continue.
@@ -112,8 +112,6 @@ pub(crate) struct PendingRequest {
 #[derive(Clone, Debug)]
 pub(crate) enum Requester {
     Client(Attempt),
-    /// A watcher that requests event retention.
-    Watcher(usize),
     Operator(CommandKind),
     /// A task that serves a call of the transactional workload.
     Task(Oneshot<Reply>),
@@ -144,7 +142,7 @@ pub struct World {
     pub(super) rng: Rng,
     pub(super) clients: Vec<Client>,
     pub(super) requests: Vec<Request>,
-    pub(super) watchers: Vec<Watcher>,
+    pub(super) watcher: Watcher,
     pub(super) pending_requests: BTreeMap<u64, PendingRequest>,
     /// The number of plan races started. `plan_races_won` holds the races in which a plan was
     /// accepted.
@@ -225,7 +223,7 @@ impl World {
             responses: BTreeMap::new(),
             rng,
             requests: Vec::new(),
-            watchers: Vec::new(),
+            watcher: Watcher::default(),
             pending_requests: BTreeMap::new(),
             plan_races: 0,
             plan_races_won: BTreeSet::new(),
@@ -259,7 +257,7 @@ impl World {
             self.at(at, SimEvent::ClientStartsRequest { client });
         }
         if self.setup.profile.clients > 0 {
-            self.start_watchers();
+            self.at(SECONDS, SimEvent::WatcherConnects);
         }
         if self.setup.profile.has_transactions() {
             self.at(SECONDS, SimEvent::Burst);
@@ -389,7 +387,7 @@ impl World {
             SimEvent::ResponseArrives { attempt, response } => {
                 self.response_arrives(attempt, response)?
             }
-            SimEvent::WatcherPolls { watcher } => self.watcher_polls(watcher)?,
+            SimEvent::WatcherConnects => self.watcher_connects(),
             SimEvent::Burst => self.start_burst(),
             SimEvent::Poll(task) => self.poll_task(task)?,
             SimEvent::Resume { node, incarnation, one_by_one } => {
@@ -437,7 +435,7 @@ impl World {
             | SimEvent::ClientRetries { .. }
             | SimEvent::ClientTimesOut { .. }
             | SimEvent::ResponseArrives { .. }
-            | SimEvent::WatcherPolls { .. }
+            | SimEvent::WatcherConnects
             | SimEvent::Burst
             | SimEvent::Resume { .. }
             | SimEvent::Start { .. }

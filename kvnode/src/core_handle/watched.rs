@@ -5,12 +5,11 @@
 use std::time::{Duration, Instant};
 
 use kvcore::partition::{EVENTS_MAX, KeyEvent, Prefixes};
+use kvcore::watch::PREFIX_LIFETIME;
 use parking_lot::Mutex;
 use placement::PartitionId;
 use tokio::sync::broadcast;
 
-/// A prefix is kept for at least this long after it was last added.
-pub(crate) const PREFIX_LIFETIME: Duration = Duration::from_secs(10);
 /// Polls also wake after this many versions, so that a busy partition cannot outrun them.
 const VERSIONS_PER_WAKE: u64 = EVENTS_MAX / 16;
 /// Number of notifications that a subscriber may lag by. A subscriber that lags further checks all

@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 
 use kvcore::log_summary::{Anchor, AppliedLog};
 use kvcore::partition::{Command, EventAvailability, KeyEvent, Prefixes};
+use kvcore::watch::events::{
+    Confirmation, EventCursor, EventsFound, PartitionUpdate, Retention, SILENCE_MAX,
+};
 use kvcore::{Generation, GroupId, Level, LogIndex, Rejection, Time, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
@@ -21,9 +24,6 @@ use super::resolved::complete_at;
 use super::store::LocalStore;
 use crate::core_handle::ReplyTo;
 use crate::core_handle::groups::LocalReplica;
-use crate::rpc::events::{
-    Confirmation, EventCursor, EventsFound, PartitionUpdate, Retention, SILENCE_MAX,
-};
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
 

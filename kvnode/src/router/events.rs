@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use kvcore::partition::{Prefixes, Record};
 use kvcore::routing::Policy;
-use kvcore::routing::candidates;
+use kvcore::watch::events::{EventCursor, EventsFound, Probe, RESPONSE_MARGIN, Retention};
 use kvcore::{GroupId, Level, Rejection};
 use placement::{NodeId, PartitionId};
 use rand::seq::SliceRandom;
@@ -17,7 +17,6 @@ use super::request::{Read, Request};
 use super::{Consistency, RequestOptions, Router};
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
-use crate::rpc::events::{EventCursor, EventsFound, Probe, RESPONSE_MARGIN, Retention};
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 
 /// Number of peers queried at a time about leaders that this node cannot reach.
@@ -135,27 +134,6 @@ impl Router {
         responses.into_iter().flatten().collect()
     }
 
-    /// Returns the node to poll for a partition's events: this node if its replica is current, else
-    /// `last`, the node that served them last, else another replica. Returns `None` once all
-    /// replicas are in `failed`.
-    pub(crate) fn event_source(
-        &self,
-        partition: PartitionId,
-        last: NodeId,
-        failed: &[NodeId],
-    ) -> Option<NodeId> {
-        let local = self.node.id();
-        let is_unchanged = failed.is_empty() && last == local;
-        if is_unchanged || (!failed.contains(&local) && self.store.has_current_events(partition)) {
-            return Some(local);
-        }
-        if failed.is_empty() {
-            return Some(last);
-        }
-        let view = self.view()?;
-        candidates::choose(self, &view.state, GroupId::of_partition(partition), None, failed)
-    }
-
     /// Queries all owners of a partition, and waits at most `grace` for each.
     pub(crate) async fn probe(&self, partition: PartitionId, grace: Duration) -> Probe {
         let Some(view) = self.view() else { return Probe::default() };
@@ -167,9 +145,7 @@ impl Router {
         let responses = join_all(requests).await;
         let mut probe = Probe::default();
         for (node, found) in owners.into_iter().zip(responses) {
-            probe.has_leader |= found.unserved.is_empty();
-            probe.newest =
-                probe.newest.max(found.updates.first().map(|update| (update.through, node)));
+            probe.add(node, &found);
         }
         probe
     }

@@ -16,6 +16,7 @@ use kvcore::partition::{Command, Prefixes, WriteOutcome};
 use kvcore::rebuild::{Discard, RowQuery, SourcePage};
 use kvcore::report::NodeReport;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
+use kvcore::watch::events::{Confirmation, EventCursor, EventsFound, Retention};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Overload, Rejection, Revision, SnapshotId};
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
@@ -27,7 +28,6 @@ use serde::{Deserialize, Serialize};
 
 use super::compaction::{CompactionCall, CompactionReport};
 use super::diagnostics::{Diagnostic, DiagnosticQuery};
-use super::events::{Confirmation, EventCursor, EventsFound, Retention};
 use super::excerpt::{Excerpt, Wanted};
 use super::lock_queue::{LockWait, Turn};
 use super::scan::{ForwardRange, KeyRange, ScanResult};

@@ -3,7 +3,6 @@
 pub mod compaction;
 pub mod diagnostics;
 pub mod error;
-pub mod events;
 pub mod excerpt;
 pub mod lock_queue;
 pub mod messages;

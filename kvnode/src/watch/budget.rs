@@ -2,7 +2,9 @@
 //!
 //! Two sixteenths are left for the pages of events that replicas read for this node or for a peer.
 
-use crate::runtime::memory::Pool;
+use kvcore::watch::{self, Pools};
+
+use crate::runtime::memory::{Permit, Pool};
 
 /// The shares of the pool.
 #[derive(Debug)]
@@ -32,5 +34,25 @@ impl Budget {
             small_values: sixteenths(1),
             large_values: sixteenths(6),
         }
+    }
+
+    pub fn for_queues(&self) -> Pools<Pool> {
+        Pools { queues: self.queues.clone(), cursors: self.cursors.clone() }
+    }
+}
+
+impl watch::Pool for Pool {
+    type Permit = Permit;
+
+    fn charge(&self, bytes: usize) -> Permit {
+        Self::charge(self, bytes)
+    }
+
+    fn resize(permit: &mut Permit, bytes: usize) {
+        permit.resize(bytes);
+    }
+
+    fn is_full(&self) -> bool {
+        Self::is_full(self)
     }
 }

@@ -7,11 +7,11 @@ use std::cmp::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvcore::watch::Item;
 use placement::{NodeId, PartitionId};
 use tokio::time::sleep;
 
 use super::Shared;
-use super::batch::Item;
 use super::values::Unavailable;
 use crate::router::{Consistency, RequestOptions};
 
@@ -74,8 +74,6 @@ impl Shared {
 
     /// Returns the origin of a partition's feed, and whether the partition is unavailable.
     fn origin_of(&self, partition: PartitionId) -> Result<(NodeId, bool), Unavailable> {
-        let state = self.state();
-        let feed = state.feeds.get(&partition).ok_or(Unavailable)?;
-        Ok((feed.origin, feed.is_unavailable()))
+        self.state().feeds.origin(partition).ok_or(Unavailable)
     }
 }

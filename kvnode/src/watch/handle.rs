@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvcore::watch::{History, Item, Next, Notification, Progress, Source};
 use tokio::task::{JoinError, JoinSet};
 
 use super::ScopeGuard;
-use super::batch::{Item, Progress};
-use super::catch_up::{Source, read_page};
-use super::token::History;
+use super::catch_up::read_page;
 use super::values::{Offset, Unavailable, ValueId};
-use super::watcher::{Next, Notification, Watcher};
+use super::watcher::Watcher;
 use super::window::Window;
+use crate::runtime::clock;
 
 /// An open watch.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl WatchHandle {
             return Some(Notification::Progress(token));
         }
         loop {
-            let next = self.watcher.queue().pop();
+            let next = self.watcher.queue().pop(clock::now());
             match next {
                 Next::Send(notice) => return Some(notice),
                 Next::End => return None,
@@ -93,7 +93,7 @@ impl WatchHandle {
     /// Whether an unavailable partition may have lost writes from before the watcher's token.
     #[must_use]
     pub fn has_unchecked_token(&self) -> bool {
-        !self.watcher.queue().unchecked.is_empty()
+        self.watcher.queue().has_unchecked_token()
     }
 
     /// Creates the send window for this watch's frames.
@@ -139,7 +139,7 @@ impl WatchHandle {
     }
 
     fn start_reads(&mut self) {
-        let sources = self.guard.shared.state().sources(&self.watcher);
+        let sources = self.guard.shared.state().feeds.sources(&self.watcher.queue());
         for source in sources {
             if self.sources.insert(source) {
                 let shared = Arc::clone(&self.guard.shared);

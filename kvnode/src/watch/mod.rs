@@ -5,61 +5,48 @@
 //! the others continue. Watchers are independent too: the memory held by a slow watcher is
 //! reclaimed, and that watcher reads stored events instead.
 //!
-//! - `open` registers a watcher, and `handle` is its connection's interface to it.
-//! - `follow` drives each `feed`, and passes a `batch` of events to each `watcher`. `catch_up`
-//!   reads the events that a watcher has missed, and `filter` has the prefixes to poll for.
-//! - `freshness` tracks how fresh the feeds are, and decides when watchers should move to another
-//!   node.
+//! - [`kvcore::watch`] has the feeds and the queues, and makes their decisions.
+//! - `open` registers a `watcher`, and `handle` is its connection's interface to it.
+//! - `follow` sends the feeds' requests, and `catch_up` those for the events that a watcher has missed.
 //! - `values` caches the values that `fetch` reads and `field` encodes.
 //! - `budget` divides the memory, `watchers` evicts, and `window` bounds what connections buffer.
 
-mod anchors;
-mod batch;
 mod budget;
 mod catch_up;
-mod feed;
 mod fetch;
 mod field;
-mod filter;
 mod follow;
-mod freshness;
 mod handle;
 mod open;
 mod slots;
-mod token;
 mod values;
 mod watcher;
 mod watchers;
 mod window;
 
 use std::collections::{BTreeMap, HashMap};
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvcore::watch::{Feeds, History, Limits, Scope};
 use parking_lot::{Mutex, MutexGuard};
-use placement::{PartitionId, key_tag};
+use placement::PartitionId;
 use thiserror::Error;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::router::Router;
 use crate::rpc::error::RequestError;
 use crate::runtime::memory::Purpose;
-use crate::view::View;
 use budget::Budget;
-use feed::Feed;
-use filter::Filter;
-use freshness::{Behind, Limits};
 use slots::Slots;
-use token::History;
 use values::Values;
 use watcher::Watcher;
 
-pub use batch::{Item, Progress};
 pub use handle::{ValueField, WatchHandle};
-pub use token::{Position, encode_anchor};
+pub use kvcore::watch::{
+    Item, Notification, PROGRESS_INTERVALS, Position, Progress, Subscription, encode_anchor,
+};
 pub use values::Unavailable;
-pub use watcher::{Notification, PROGRESS_INTERVALS, Subscription};
 pub use window::Window;
 
 /// Maximum concurrent reads of missed events per source node.
@@ -117,60 +104,13 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The history that versions refer to. `None` before the first watch.
-    history: Option<History>,
-    feeds: BTreeMap<PartitionId, Feed>,
-    filter: Filter,
-    behind: Behind,
+    feeds: Feeds<RequestError>,
     /// The number of open and opening watches of each scope.
     scopes: HashMap<Scope, usize>,
     watchers: BTreeMap<u64, Arc<Watcher>>,
     last_watcher_id: u64,
     is_following: bool,
     is_stopped: bool,
-}
-
-/// A contiguous range of partitions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Scope {
-    first: u32,
-    count: u32,
-}
-
-impl Scope {
-    fn of(view: &View, prefix: &[u8]) -> Self {
-        match key_tag(prefix) {
-            Some(_) => Self::single(view.ring.partition_of(prefix)),
-            None => {
-                let count = view.ring.partition_bits().partitions().count();
-                Self {
-                    first: 0,
-                    count: u32::try_from(count).expect("the partition count fits in u32"),
-                }
-            }
-        }
-    }
-
-    fn single(partition: PartitionId) -> Self {
-        Self { first: partition.get(), count: 1 }
-    }
-
-    fn partitions(self) -> impl DoubleEndedIterator<Item = PartitionId> {
-        (self.first..self.first + self.count).map(PartitionId::new)
-    }
-
-    fn range(self) -> Range<PartitionId> {
-        PartitionId::new(self.first)..PartitionId::new(self.first + self.count)
-    }
-
-    /// Whether a token's position covers exactly these partitions.
-    fn matches(self, position: &Position) -> bool {
-        position.first.get() == self.first && position.versions.len() == self.count as usize
-    }
-
-    fn contains(self, partition: PartitionId) -> bool {
-        (self.first..self.first + self.count).contains(&partition.get())
-    }
 }
 
 /// Keeps a scope followed and a watcher registered until it is dropped.
@@ -252,31 +192,10 @@ impl Shared {
 }
 
 impl State {
-    /// Sets the history that versions refer to. If the history has changed, drops all feeds and
-    /// ends all watches.
+    /// Sets the history that versions refer to. If the history has changed, ends all watches.
     fn set_history(&mut self, history: History) {
-        if self.history.replace(history).is_some_and(|before| before != history) {
-            self.feeds.clear();
+        if self.feeds.set_history(history) {
             self.watchers.values().for_each(|watcher| watcher.end());
-        }
-    }
-
-    /// Drops the feed of a partition whose events were discarded, and ends the watches that include
-    /// it.
-    fn drop_truncated_feed(&mut self, partition: PartitionId) {
-        self.feeds.remove(&partition);
-        let watchers = self.watchers.values().filter(|watcher| watcher.scope.contains(partition));
-        watchers.for_each(|watcher| watcher.end());
-    }
-
-    /// Returns the position at the heads of a scope's feeds.
-    fn position(&self, scope: Scope) -> Position {
-        let through = |partition| self.feeds.get(&partition).map(|feed| feed.through);
-        Position {
-            history: self.history.expect("the first watch sets the history"),
-            first: PartitionId::new(scope.first),
-            versions: scope.partitions().map(|it| through(it).unwrap_or_default()).collect(),
-            anchors: self.anchors(scope),
         }
     }
 }

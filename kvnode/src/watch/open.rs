@@ -3,21 +3,21 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvcore::Overload;
-use kvcore::log_summary::Anchor;
+use kvcore::watch::{
+    Awaited, CURSOR_BYTES, History, Obstacle, Opening, Position, Registered, Scope, Subscription,
+};
+use kvcore::{Overload, Time};
 use placement::PartitionId;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{timeout, timeout_at};
 
-use super::anchors::Verdict;
-use super::batch::Progress;
-use super::feed::Feed;
-use super::freshness::Limits;
-use super::token::{History, Position};
-use super::watcher::{CURSOR_BYTES, Cursor, Subscription, Watcher};
-use super::{Scope, ScopeGuard, Shared, State, WatchError, WatchHandle, Watches, follow};
+use super::watcher::Watcher;
+use super::{Progress, ScopeGuard, Shared, WatchError, WatchHandle, Watches, follow};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
+
+/// How long a new prefix waits for the feeds. After that, its watch may start with earlier changes.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How long a resumed watch waits to learn whether its token has expired. If that is discovered
 /// later, the stream ends instead.
@@ -27,36 +27,8 @@ const FIRST_PAGES_WAIT: Duration = Duration::from_millis(500);
 /// Longer than an election. Scaled with the election timeout.
 const CONTACT_WAIT: Duration = Duration::from_millis(2500);
 
-/// A watch that is being opened.
-struct Opening<'a> {
-    scope: Scope,
-    history: History,
-    subscription: &'a Subscription,
-    from: Option<&'a Position>,
-    /// The token's anchors that are not confirmed yet.
-    anchors: Vec<(PartitionId, Anchor)>,
-    since: Instant,
-}
-
-/// The condition that an opening watch waits for in a partition.
-#[derive(Clone, Copy, Debug)]
-enum Awaited {
-    Start,
-    /// A successful renewal. Needed if all partitions of the watch have started without one.
-    Retention,
-    Anchor(Anchor),
-    Available,
-}
-
-/// The result of an attempt to register a watcher.
-enum Step {
-    Wait(PartitionId, Awaited),
-    /// No leader has been in contact recently.
-    WaitForContact,
-    Reject(WatchError),
-    /// Includes the first token, unless the watch is resuming.
-    Registered(Arc<Watcher>, Option<Arc<Progress>>),
-}
+/// A new watcher, and its first token unless it resumes.
+type Opened = (Arc<Watcher>, Option<Arc<Progress>>);
 
 impl Watches {
     /// Opens a watch, starting at the resume token's position `from`, or else at the current
@@ -68,55 +40,50 @@ impl Watches {
         deadline: Instant,
     ) -> Result<WatchHandle, WatchError> {
         let shared = &self.shared;
-        let from = from.as_ref();
         let view = shared.router.view().ok_or(RequestError::NotInitialised)?;
-        let scope = Scope::of(&view, &subscription.prefix);
-        let history = History::of(&view);
-        // A token from another history is too old whatever its scope, because a restored cluster
-        // may have different partitions.
-        let known = from.filter(|from| from.history == history);
-        if known.is_some_and(|from| !scope.matches(from)) {
-            return Err(WatchError::OtherKeys);
-        }
-        let mut anchors = known.map(|from| from.anchors.clone()).unwrap_or_default();
-        anchors.retain(|(partition, _)| scope.contains(*partition));
+        let scope = Scope::of(view.ring.partition_bits(), &subscription.prefix);
+        let history = History::of(&view.state);
+        let opening = Opening::new((scope, history), subscription, from, clock::now());
+        let mut opening = opening.ok_or(WatchError::OtherKeys)?;
 
-        shared.prepare_prefix(&subscription.prefix, scope).await;
+        shared.prepare_prefix(&opening.subscription.prefix, scope).await;
 
-        let since = Instant::now();
-        let mut opening =
-            Opening { scope, history, subscription: &subscription, from, anchors, since };
+        opening.since = clock::now();
         let mut guard = ScopeGuard::new(shared, scope);
-        let contact_deadline = deadline.min(since + shared.scaled(CONTACT_WAIT));
-        let (watcher, first_token, _slot) = loop {
-            let slot = match known {
-                Some(_) => Some(shared.resume_slot(scope, deadline).await?),
-                None => None,
+        let contact_deadline = deadline.min(Instant::now() + shared.scaled(CONTACT_WAIT));
+        let ((watcher, first_token), _slot) = loop {
+            let slot = match opening.is_resuming() {
+                true => Some(shared.resume_slot(scope, deadline).await?),
+                false => None,
             };
             let progressed = shared.progressed.notified();
-            match shared.try_register(&mut opening, &mut guard) {
-                Step::Registered(watcher, first_token) => break (watcher, first_token, slot),
-                Step::Reject(error) => return Err(error),
-                Step::Wait(partition, awaited) => {
-                    drop(slot);
-                    shared.wait(partition, awaited, since, deadline).await?;
+            let obstacle = match shared.try_register(&mut opening, &mut guard)? {
+                Ok(opened) => break (opened, slot),
+                Err(obstacle) => obstacle,
+            };
+
+            drop(slot);
+            match obstacle {
+                Obstacle::Wait(partition, awaited) => {
+                    shared.wait(partition, awaited, opening.since, deadline).await?;
                 }
-                Step::WaitForContact => {
-                    drop(slot);
+                Obstacle::WaitForContact => {
                     shared.changed.notify_one();
                     if timeout_at(contact_deadline.into(), progressed).await.is_err() {
-                        return Err(WatchError::CutOff {
-                            partition: PartitionId::new(scope.first),
-                        });
+                        return Err(rejection(obstacle, scope));
                     }
+                }
+                Obstacle::CutOff(_) | Obstacle::Unavailable(_) | Obstacle::TooOld { .. } => {
+                    return Err(rejection(obstacle, scope));
                 }
             }
         };
+
         let mut handle = WatchHandle::new(guard, watcher, history, first_token);
-        if known.is_some() {
+        if opening.is_resuming() {
             let _ = timeout(FIRST_PAGES_WAIT, handle.read_first_pages()).await;
-            if let Some(error) = shared.state().expiry_error(&opening) {
-                return Err(error);
+            if let Some(obstacle) = shared.state().feeds.expiry(&opening) {
+                return Err(rejection(obstacle, scope));
             }
         }
         Ok(handle)
@@ -124,6 +91,23 @@ impl Watches {
 }
 
 impl Shared {
+    /// Adds a prefix, and lets the feeds pass its past changes, which have woken no poll.
+    async fn prepare_prefix(&self, prefix: &[u8], scope: Scope) {
+        self.state().feeds.add_prefix(prefix);
+        self.changed.notify_one();
+
+        let refreshed = async {
+            loop {
+                let progressed = self.progressed.notified();
+                if !self.state().feeds.is_refreshing(scope) {
+                    return;
+                }
+                progressed.await;
+            }
+        };
+        let _ = timeout(REFRESH_TIMEOUT, refreshed).await;
+    }
+
     /// Limits how many watches resume concurrently, for example after a node failure, so that their
     /// cursors fit in memory.
     async fn resume_slot(
@@ -131,174 +115,78 @@ impl Shared {
         scope: Scope,
         deadline: Instant,
     ) -> Result<SemaphorePermit<'_>, RequestError> {
-        let cursors = scope.count.min(resuming_cursors_max(self.budget.cursors.limit()));
+        let cursors = scope.count().min(resuming_cursors_max(self.budget.cursors.limit()));
         let slot = timeout_at(deadline.into(), self.resuming.acquire_many(cursors)).await;
         slot.ok().and_then(Result::ok).ok_or(RequestError::Overloaded(Overload::ResumingWatches))
     }
 
-    fn try_register(self: &Arc<Self>, opening: &mut Opening<'_>, guard: &mut ScopeGuard) -> Step {
+    fn try_register(
+        self: &Arc<Self>,
+        opening: &mut Opening,
+        guard: &mut ScopeGuard,
+    ) -> Result<Result<Opened, Obstacle>, RequestError> {
         let mut state = self.state();
         if state.is_stopped {
-            return Step::Reject(RequestError::ShuttingDown.into());
+            return Err(RequestError::ShuttingDown);
         }
-
-        let scope = opening.scope;
-        let here = self.router.store().node;
-        if self.router.view().is_some_and(|view| History::of(&view) != opening.history) {
+        if self.router.view().is_some_and(|view| History::of(&view.state) != opening.history) {
             // The cluster was recovered while the request waited. The client retries.
-            let partition = PartitionId::new(scope.first);
-            return Step::Reject(RequestError::NoLeader { partition }.into());
+            return Err(RequestError::NoLeader { partition: opening.scope.first() });
         }
 
         state.set_history(opening.history);
-        state.add_prefix(&opening.subscription.prefix);
-        for partition in scope.partitions() {
-            let new = || Feed::new(here, opening.since);
-            let feed = state.feeds.entry(partition).or_insert_with(new);
-            feed.unwatched_since = None;
-            feed.renewal.is_urgent |= scope.count == 1;
-        }
-
         if !state.is_following {
             state.is_following = true;
             tokio::spawn(follow::follow(Arc::clone(self)));
         }
 
-        if let Some(step) = state.obstacle(opening, self.limits()) {
-            return step;
-        }
-
-        let watcher =
-            Watcher::new(scope, opening.subscription.clone(), opening.since, &self.budget);
-        let watcher = Arc::new(watcher);
-        let mut first_token = None;
-        watcher.update(|queue| match opening.from {
-            None => {
-                let token = state.position(scope).encode();
-                let freshness = state.freshness(scope);
-                first_token = Some(Arc::new(Progress { token, freshness }));
-                queue.has_begun = true;
-                queue.needs_token = false;
+        let (node, now) = ((self.router.store().node, &self.budget.for_queues()), clock::now());
+        let registered = state.feeds.register(opening, node, now, self.limits());
+        Ok(registered.map(|Registered { queue, first_token }| {
+            if self.budget.cursors.is_full() {
+                state.trim_cursors(&self.budget, now);
             }
-            Some(from) => {
-                for (partition, after) in from.iter() {
-                    let target = state.feeds[&partition].through;
-                    if after != target {
-                        let cursor = Cursor { after, target, has_failed: false };
-                        queue.cursors.insert(partition, cursor);
-                    }
-                }
-                queue.unchecked.clone_from(&opening.anchors);
-            }
-        });
 
-        if self.budget.cursors.is_full() {
-            state.trim_cursors(&self.budget);
-        }
-        state.offer_first_token(&watcher, &self.budget);
-
-        state.last_watcher_id += 1;
-        let id = state.last_watcher_id;
-        state.watchers.insert(id, Arc::clone(&watcher));
-        guard.watcher = Some(id);
-        Step::Registered(watcher, first_token)
+            let watcher = Arc::new(Watcher::new(opening.scope, queue));
+            state.last_watcher_id += 1;
+            let id = state.last_watcher_id;
+            state.watchers.insert(id, Arc::clone(&watcher));
+            guard.watcher = Some(id);
+            (watcher, first_token)
+        }))
     }
 
     async fn wait(
         &self,
         partition: PartitionId,
         awaited: Awaited,
-        since: Instant,
+        since: Time,
         deadline: Instant,
     ) -> Result<(), RequestError> {
         self.changed.notify_one();
         loop {
             let progressed = self.progressed.notified();
-            let error = {
-                let mut state = self.state();
-                let Some(feed) = state.feeds.get_mut(&partition) else { return Ok(()) };
-                let is_over = match awaited {
-                    Awaited::Start => feed.is_started,
-                    Awaited::Retention => feed.renewal.succeeded_at.is_some(),
-                    Awaited::Available => feed.is_available(),
-                    Awaited::Anchor(anchor) => {
-                        feed.is_unavailable()
-                            || feed.check_anchor(anchor, since) != Verdict::Unknown
-                    }
-                };
-                if is_over {
-                    return Ok(());
-                }
-                feed.renewal.error.clone()
-            };
+            if self.state().feeds.is_satisfied(partition, awaited, since) {
+                return Ok(());
+            }
 
             if timeout_at(deadline.into(), progressed).await.is_err() {
+                let error = self.state().feeds.renewal_error(partition).cloned();
                 return Err(error.unwrap_or(RequestError::NoLeader { partition }));
             }
         }
     }
 }
 
-impl State {
-    /// Returns the reason why a watch cannot be registered yet, if any. All of its feeds must
-    /// exist.
-    fn obstacle(&mut self, opening: &mut Opening<'_>, limits: Limits) -> Option<Step> {
-        let scope = opening.scope;
-        // Feeds start in order, so waiting for the last feed saves repeated checks.
-        if let Some(partition) = scope.partitions().rfind(|it| !self.feeds[it].is_started) {
-            return Some(Step::Wait(partition, Awaited::Start));
+/// Returns the error for an obstacle that a watch does not wait out.
+fn rejection(obstacle: Obstacle, scope: Scope) -> WatchError {
+    match obstacle {
+        Obstacle::Wait(partition, _) | Obstacle::Unavailable(partition) => {
+            RequestError::NoLeader { partition }.into()
         }
-
-        // Check this before the token, because a node that is cut off cannot know whether the token
-        // has expired.
-        let now = clock::now();
-        if let Some(partition) = self.cut_off_from(scope, now, limits) {
-            return Some(Step::Reject(WatchError::CutOff { partition }));
-        }
-        if !self.has_contact(scope, opening.since, now, limits) {
-            return Some(Step::WaitForContact);
-        }
-
-        if scope.partitions().all(|it| self.feeds[&it].renewal.succeeded_at.is_none()) {
-            return Some(Step::Wait(PartitionId::new(scope.first), Awaited::Retention));
-        }
-        if opening.from?.history != opening.history {
-            return Some(Step::Reject(self.too_old(scope, false)));
-        }
-        if self.check_anchors(&mut opening.anchors, opening.since) {
-            return Some(Step::Reject(self.too_old(scope, true)));
-        }
-
-        if opening.subscription.needs_full_resume
-            && let Some(partition) = scope.partitions().find(|it| !self.feeds[it].is_available())
-        {
-            return Some(Step::Wait(partition, Awaited::Available));
-        }
-
-        let mut anchors = opening.anchors.iter();
-        match anchors.find(|(partition, _)| !self.feeds[partition].is_unavailable()) {
-            Some(&(partition, anchor)) => Some(Step::Wait(partition, Awaited::Anchor(anchor))),
-            None => self.expiry_error(opening).map(Step::Reject),
-        }
-    }
-
-    /// Returns the error for a token whose events are known to have been discarded.
-    fn expiry_error(&self, opening: &Opening<'_>) -> Option<WatchError> {
-        let mut has_expired = false;
-        for (partition, after) in opening.from?.iter() {
-            has_expired |=
-                after < self.feeds.get(&partition).filter(|it| it.is_started)?.kept_after;
-        }
-        has_expired.then(|| match opening.anchors.first() {
-            // A 410 also states whether writes were lost, which is unknown until that partition is
-            // available.
-            Some(&(partition, _)) => RequestError::NoLeader { partition }.into(),
-            None => self.too_old(opening.scope, false),
-        })
-    }
-
-    fn too_old(&self, scope: Scope, is_rolled_back: bool) -> WatchError {
-        WatchError::TooOld { now: self.position(scope).encode(), is_rolled_back }
+        Obstacle::WaitForContact => WatchError::CutOff { partition: scope.first() },
+        Obstacle::CutOff(partition) => WatchError::CutOff { partition },
+        Obstacle::TooOld { now, is_rolled_back } => WatchError::TooOld { now, is_rolled_back },
     }
 }
 

@@ -14,13 +14,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::Version;
+use kvcore::watch::History;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
 use super::budget::Budget;
 use super::field::{CHUNK_BYTES, Field};
-use super::token::History;
 use crate::runtime::memory::{Permit, Pool};
 
 /// How long an unused value is kept for watchers that are a little behind.

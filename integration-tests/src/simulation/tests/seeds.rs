@@ -143,6 +143,8 @@ fn every_invariant_holds_in_every_profile() {
         ("events delivered to watchers", counters.events_delivered),
         ("writes to read-only partitions", counters.read_only_rejections),
         ("restarted watches", counters.watches_restarted),
+        ("dropped watch queues", counters.watch_rewinds),
+        ("pages of missed events", counters.watch_pages),
         ("configuration changes", counters.configuration_changes),
         ("leaders killed in a joint configuration", counters.joint_leaders_killed),
         ("pauses", counters.pauses),

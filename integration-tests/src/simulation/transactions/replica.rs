@@ -58,6 +58,9 @@ impl Task {
                     None => serve::read_index(self, partition, deadline).await?,
                 })
             }
+            Call::Events { cursors, prefixes, wait } => {
+                Served::Events(self.serve_events(cursors, prefixes, wait).await)
+            }
             Call::WritingLocks => {
                 let read = async |replica: Replica| Ok(self.read_point(&replica).await.0);
                 let rows = serve::as_leader(self, partition, 0, deadline, read).await?;

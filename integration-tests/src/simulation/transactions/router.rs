@@ -1,16 +1,17 @@
 //! Carries the calls of the [routing loop](kvcore::routing) over a network that delays, loses and duplicates them.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::partition::transaction::{Holder, Lock};
-use kvcore::partition::{Command, WriteOutcome};
+use kvcore::partition::{Command, Prefixes, WriteOutcome};
 use kvcore::routing::{
     self, Attempt, AttemptResult, CallError, NotSent, Policy, RequestOptions, RouteError,
 };
 use kvcore::transaction::StepError;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::timeout_at;
+use kvcore::watch::events::{EventCursor, EventsFound};
 use kvcore::{GroupId, LogIndex, Overload, Rejection};
 use placement::{NodeId, PartitionId};
 
@@ -30,6 +31,12 @@ pub enum Call {
     ReadIndex,
     /// Lists a lock of each intent that writes.
     WritingLocks,
+    /// Asks any replica for events.
+    Events {
+        cursors: Vec<EventCursor>,
+        prefixes: Option<Prefixes>,
+        wait: Duration,
+    },
 }
 
 /// The response to the [`Call`] of the same name.
@@ -42,6 +49,7 @@ pub(super) enum Served {
     IsUncommitted(bool),
     ReadIndex(LogIndex),
     WritingLocks(Vec<Lock>),
+    Events(EventsFound),
 }
 
 /// What the network does to a call. Times are in nanoseconds.
@@ -100,7 +108,8 @@ impl Task {
             | Call::ResumeWrites(_)
             | Call::IsUncommitted(_)
             | Call::ReadIndex
-            | Call::WritingLocks => Policy::READ,
+            | Call::WritingLocks
+            | Call::Events { .. } => Policy::READ,
         };
         let attempt =
             |Attempt { to, deadline, .. }| self.call(to, partition, call.clone(), deadline);

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvcore::LogIndex;
 use kvcore::partition::{Action, Command, Condition, Lifetime, Write};
+use kvcore::watch::events::EventCursor;
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
 use tempfile::TempDir;
 
 use super::{Node, TIMEOUT, address, config, options, read, ready, wait_for, within, write};
-use crate::rpc::events::EventCursor;
 use crate::runtime::clock;
 use crate::watch::{Notification, Position, Subscription, WatchHandle};
 

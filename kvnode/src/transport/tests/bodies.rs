@@ -238,7 +238,7 @@ fn the_bytes_of_anchors_do_not_change() {
     use kvcore::log_summary::{AppliedLog, TermRange};
     use kvcore::{LogIndex, LogPosition, Term, Version};
 
-    use crate::rpc::events::{Confirmation, EventsFound, Retention};
+    use kvcore::watch::events::{Confirmation, EventsFound, Retention};
     let bytes_of = |response: PeerResponse| {
         let mut body = Vec::new();
         append_response(&mut body, 1, &response);

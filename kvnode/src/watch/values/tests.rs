@@ -23,7 +23,7 @@ impl Node {
     }
 
     async fn chunk(&self, version: u64, offset: &mut Offset) -> Result<Bytes, Unavailable> {
-        let history = History::of(&first_view());
+        let history = History::of(&first_view().state);
         let id = ValueId { history, key: "k".into(), version: Version(version) };
         let read = || {
             self.reads.set(self.reads.get() + 1);

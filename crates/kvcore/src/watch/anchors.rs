@@ -2,19 +2,19 @@
 //! restore from disk snapshots.
 
 use std::cmp::Reverse;
-use std::time::Instant;
 
-use kvcore::log_summary::{Anchor, AppliedLog};
+use crate::log_summary::{Anchor, AppliedLog};
 use placement::PartitionId;
 
 use super::token::ANCHORS_MAX;
-use super::{Scope, State};
+use super::{Feeds, Scope};
+use crate::Time;
 
 /// The known log entries of a followed partition. Empty below feature level 8.
 #[derive(Debug, Default)]
 pub(super) struct AnchorState {
     /// The newest known entry, and when this node learned of it.
-    newest: Option<(Anchor, Instant)>,
+    newest: Option<(Anchor, Time)>,
     /// The leader's log at the last renewal.
     log: Option<AppliedLog>,
 }
@@ -30,18 +30,18 @@ pub(super) enum Verdict {
 
 impl AnchorState {
     /// Records the leader's log.
-    pub fn set_log(&mut self, log: Option<AppliedLog>) {
+    pub fn set_log(&mut self, log: Option<AppliedLog>, now: Time) {
         if self.newest.is_none() {
-            self.newest = log.as_ref().map(|log| (log.anchor(), Instant::now()));
+            self.newest = log.as_ref().map(|log| (log.anchor(), now));
         }
         self.log = log;
     }
 
     /// Records an anchor that arrived with events.
-    pub fn advance(&mut self, anchor: Anchor) {
+    pub fn advance(&mut self, anchor: Anchor, now: Time) {
         let newest = self.newest.map(|(newest, _)| newest);
         let newest = newest.filter(|newest| newest.position.index > anchor.position.index);
-        self.newest = Some((newest.unwrap_or(anchor), Instant::now()));
+        self.newest = Some((newest.unwrap_or(anchor), now));
     }
 
     /// Checks an anchor. Only a log that was read after the anchor arrived can prove that the entry
@@ -57,7 +57,7 @@ impl AnchorState {
     }
 }
 
-impl State {
+impl<E> Feeds<E> {
     /// Returns the anchors for a token, newest first.
     pub(super) fn anchors(&self, scope: Scope) -> Vec<(PartitionId, Anchor)> {
         let newest = |partition| Some((partition, self.feeds.get(&partition)?.anchors.newest?));
@@ -74,7 +74,7 @@ impl State {
     pub(super) fn check_anchors(
         &mut self,
         anchors: &mut Vec<(PartitionId, Anchor)>,
-        since: Instant,
+        since: Time,
     ) -> bool {
         let mut is_lost = false;
         anchors.retain(|(partition, anchor)| {

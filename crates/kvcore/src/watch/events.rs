@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvcore::log_summary::{Anchor, AppliedLog};
-use kvcore::partition::{KeyEvent, WriteOutcome};
-use kvcore::{LogIndex, Time, Version};
+use crate::log_summary::{Anchor, AppliedLog};
+use crate::partition::{KeyEvent, WriteOutcome};
+use crate::{LogIndex, Time, Version};
 use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
@@ -151,5 +151,13 @@ impl EventsFound {
             + confirmations
             + 32 * self.updates.len()
             + 4 * (self.truncated.len() + self.unserved.len())
+    }
+}
+
+impl Probe {
+    /// Adds one replica's response to a [probe](EventCursor::probe).
+    pub fn add(&mut self, node: NodeId, found: &EventsFound) {
+        self.has_leader |= found.unserved.is_empty();
+        self.newest = self.newest.max(found.updates.first().map(|update| (update.through, node)));
     }
 }

@@ -1,46 +1,26 @@
 //! Tracks how fresh the feeds are, and whether watchers should move to another node.
 //!
 //! Silence proves nothing. A feed is only as fresh as the last time for which a leader has
-//! confirmed that the feed has every committed event (see
-//! `crates/kvcore/src/group/read/freshness.rs`).
+//! confirmed that the feed has every committed event (see `group/read/freshness.rs`).
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use kvcore::Time;
+use crate::Time;
 use placement::PartitionId;
-use rand::seq::SliceRandom;
 
+use super::events::LEADER_SEARCHES_MAX;
 use super::feed::Feed;
-use super::{Scope, State};
-use crate::rpc::events::LEADER_SEARCHES_MAX;
+use super::{Feeds, Limits, Scope};
 
 /// Number of partition leaders contacted for a new watch that has no recent confirmation.
 const CONTACTS: usize = 3;
 
-/// Freshness thresholds, scaled with the election timeout.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
-    /// A new watch needs a confirmation more recent than this, or a response from a leader.
-    recent: Duration,
-    /// A feed whose confirmation is older than this is behind. Longer than an election, and than
-    /// the bound that older peers imply.
-    behind: Duration,
-    /// A feed is lost when no current replica has responded for this long.
-    lost: Duration,
-    /// How long a peer's report of a leader stays valid.
-    report: Duration,
-}
-
-impl Limits {
-    pub fn new(scaled: impl Fn(Duration) -> Duration) -> Self {
-        Self {
-            recent: scaled(Duration::from_millis(1200)),
-            behind: scaled(Duration::from_secs(5)),
-            lost: scaled(Duration::from_secs(3)),
-            report: scaled(Duration::from_secs(6)),
-        }
-    }
+/// A question that the driver must ask some peers: do they reach the leaders of these partitions?
+#[derive(Debug)]
+pub struct LeaderSearch {
+    pub partitions: Vec<PartitionId>,
+    pub timeout: Duration,
 }
 
 /// The evidence for one feed's freshness.
@@ -103,7 +83,7 @@ pub(super) struct Behind {
     unavailable: BTreeSet<PartitionId>,
 }
 
-impl State {
+impl<E> Feeds<E> {
     /// Updates which partitions are behind, and returns the partitions whose state changed.
     pub(super) fn update_behind(&mut self, now: Time, limits: Limits) -> BTreeSet<PartitionId> {
         let mut behind = Behind::default();
@@ -150,7 +130,7 @@ impl State {
             }
             follows_any |= !feed.is_started || !feed.evidence.is_lost(now, limits);
         }
-        (!follows_any).then_some(PartitionId::new(scope.first))
+        (!follows_any).then_some(scope.first())
     }
 
     /// Whether any leader in the scope has been in contact recently, or since the request arrived
@@ -158,11 +138,11 @@ impl State {
     pub(super) fn has_contact(
         &mut self,
         scope: Scope,
-        since: Instant,
+        since: Time,
         now: Time,
         limits: Limits,
     ) -> bool {
-        let is_in_contact = |feed: &Feed| {
+        let is_in_contact = |feed: &Feed<E>| {
             feed.evidence.is_confirmed_within(limits.recent, now)
                 || feed.renewal.succeeded_at.is_some_and(|at| at >= since)
         };
@@ -170,20 +150,36 @@ impl State {
             return true;
         }
         let feeds = self.feeds.range_mut(scope.range()).map(|(_, feed)| feed);
-        let candidates =
-            feeds.filter(|feed| !feed.is_unavailable() && feed.renewal.backoff.failures() == 0);
+        let candidates = feeds.filter(|feed| !feed.is_unavailable() && feed.renewal.failures == 0);
         candidates.take(CONTACTS).for_each(|feed| feed.renew_after(since));
         false
     }
 
-    /// Returns a sample of unavailable partitions to query peers about. Partitions for which a peer
-    /// has already reported a leader come first.
-    pub(super) fn leaderless_sample(&self) -> Vec<PartitionId> {
-        let unavailable = self.feeds.iter().filter(|(_, feed)| feed.is_unavailable());
-        let mut sample: Vec<_> = unavailable.collect();
-        sample.shuffle(&mut rand::rng());
-        sample.sort_by_key(|(_, feed)| feed.evidence.reported.is_none());
-        sample.into_iter().take(LEADER_SEARCHES_MAX).map(|(partition, _)| *partition).collect()
+    /// Returns the search that tells an outage from this node being cut off, if one is due. Partitions
+    /// for which a peer has already reported a leader come first.
+    pub fn due_leader_search(&mut self, now: Time, limits: Limits) -> Option<LeaderSearch> {
+        if now < self.next_leader_search {
+            return None;
+        }
+
+        let mut sample: Vec<_> = self.feeds.iter().filter(|(_, it)| it.is_unavailable()).collect();
+        if sample.is_empty() {
+            return None;
+        }
+        sample.sort_by_cached_key(|(_, feed)| (feed.evidence.reported.is_none(), feed.random(now)));
+        let partitions = sample.into_iter().take(LEADER_SEARCHES_MAX).map(|(it, _)| *it).collect();
+
+        self.next_leader_search = now + limits.leader_search;
+        Some(LeaderSearch { partitions, timeout: limits.leader_search })
+    }
+
+    /// Records that peers reach the leaders of these partitions.
+    pub fn leaders_found(&mut self, partitions: &[PartitionId], now: Time, limits: Limits) {
+        for partition in partitions {
+            if let Some(feed) = self.feeds.get_mut(partition).filter(|it| it.is_unavailable()) {
+                feed.evidence.report_leader(now, limits);
+            }
+        }
     }
 }
 
@@ -206,10 +202,10 @@ mod tests {
     }
 
     /// Returns a state with two feeds that were last followed and confirmed at these times.
-    fn followed_until(seconds: [u64; 2]) -> State {
-        let mut state = State::default();
+    fn followed_until(seconds: [u64; 2]) -> Feeds<()> {
+        let mut state = Feeds::default();
         for (partition, seconds) in BOTH.partitions().zip(seconds) {
-            let mut feed = Feed::new(NodeId::from_u128(1), Instant::now());
+            let mut feed = Feed::new(partition, NodeId::from_u128(1), Time::ZERO);
             feed.is_started = true;
             feed.evidence.follow(at(seconds));
             feed.evidence.confirm(at(seconds));
@@ -221,7 +217,7 @@ mod tests {
     #[test]
     fn a_partition_without_a_leader_is_named_and_ends_only_its_own_watches() {
         let mut state = followed_until([100, 90]);
-        state.feeds.get_mut(&SECOND).unwrap().back_off(Instant::now());
+        state.feeds.get_mut(&SECOND).unwrap().back_off(Time::ZERO);
         assert_eq!(state.update_behind(at(100), limits()), BTreeSet::from([SECOND]));
         assert_eq!(state.update_behind(at(101), limits()), BTreeSet::new());
         let expected = Freshness {
@@ -238,7 +234,7 @@ mod tests {
     #[test]
     fn a_leader_that_only_peers_reach_ends_the_watches_while_peers_report_it() {
         let mut state = followed_until([200, 90]);
-        let report = |state: &mut State, seconds| {
+        let report = |state: &mut Feeds<()>, seconds| {
             state.feeds.get_mut(&SECOND).unwrap().evidence.report_leader(at(seconds), limits());
         };
         report(&mut state, 100);

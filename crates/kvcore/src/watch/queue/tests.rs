@@ -1,17 +1,20 @@
+use std::cell::RefCell;
+
 use placement::NodeId;
 
 use super::*;
-use crate::http::tests::fake::first_view;
-use crate::watch::freshness::Freshness;
-use crate::watch::token::History;
+use crate::cluster::tests::bootstrapped;
+use crate::watch::{CountingPool, Freshness, History};
 
+const NOW: Time = Time::ZERO;
+const POOL_BYTES: usize = 1 << 20;
 const FIRST: PartitionId = PartitionId::new(0);
 const SECOND: PartitionId = PartitionId::new(1);
 
 /// A watcher of the keys that start with `a`, in two partitions.
 struct Fixture {
-    budget: Budget,
-    watcher: Watcher,
+    pools: Pools<CountingPool>,
+    queue: RefCell<Queue<CountingPool>>,
 }
 
 impl Fixture {
@@ -24,27 +27,28 @@ impl Fixture {
     }
 
     fn with_subscription(cursors: &[(PartitionId, u64, u64)], subscription: Subscription) -> Self {
-        let budget = Budget::new(&Pool::new(1 << 20));
-        let watcher =
-            Watcher::new(Scope { first: 0, count: 2 }, subscription, Instant::now(), &budget);
+        let pools =
+            Pools { queues: CountingPool::new(POOL_BYTES), cursors: CountingPool::new(POOL_BYTES) };
+        let scope = Scope { first: 0, count: 2 };
+        let mut queue = Queue::new(scope, subscription, pools.clone(), (NOW, NOW));
         for &(partition, after, head) in cursors {
             let cursor = Cursor { after: Version(after), target: Version(head), has_failed: false };
-            watcher.queue().cursors.insert(partition, cursor);
+            queue.cursors.insert(partition, cursor);
         }
-        Self { budget, watcher }
+        Self { pools, queue: RefCell::new(queue) }
     }
 
     /// Advances a feed over events with these versions.
     fn live(&self, partition: PartitionId, versions: RangeInclusive<u64>) {
         let advance = Version(versions.start() - 1)..=Version(*versions.end());
         let items = versions.map(|version| item(partition, version)).collect();
-        let batch = Batch::new(items, &self.budget.queues);
-        self.watcher.update(|it| it.push_live(&batch, &Advances::from([(partition, advance)])));
+        let batch = Batch::new(items, &self.pools.queues, NOW);
+        self.queue.borrow_mut().push_live(&batch, &Advances::from([(partition, advance)]));
     }
 
     /// Pops the events before the next token, and returns their versions.
     fn events(&self) -> Vec<u64> {
-        let next = || match self.watcher.queue().pop() {
+        let next = || match self.queue.borrow_mut().pop(NOW) {
             Next::Send(Notification::Event(item)) => Some(item.event.version.get()),
             Next::Send(Notification::Progress(_) | Notification::Freshness(_))
             | Next::CatchUp
@@ -61,12 +65,15 @@ impl Fixture {
     }
 
     fn progress(&self, heads: [u64; 2], confirmed_at: Option<Time>) -> Arc<Progress> {
-        let (history, versions) = (History::of(&first_view()), heads.map(Version).to_vec());
+        let (history, versions) =
+            (History::of(&bootstrapped(&["a", "b", "c"])), heads.map(Version).to_vec());
         let heads = Position { history, first: FIRST, versions, anchors: Vec::new() };
-        let mut queue = self.watcher.queue();
+        let mut queue = self.queue.borrow_mut();
         let freshness = Freshness { confirmed_at, ..Freshness::default() };
-        queue.push_token(&heads, &Token::new(&heads, freshness, &self.budget.queues));
-        let Next::Send(Notification::Progress(progress)) = queue.pop() else { panic!("no token") };
+        queue.push_token(&heads, &Token::new(&heads, freshness, &self.pools.queues, NOW), NOW);
+        let Next::Send(Notification::Progress(progress)) = queue.pop(NOW) else {
+            panic!("no token")
+        };
         progress
     }
 }
@@ -80,10 +87,13 @@ fn item(partition: PartitionId, version: u64) -> Item {
 fn a_dropped_queue_frees_its_memory_and_is_read_again_from_the_first_unsent_event() {
     let fixture = Fixture::new(&[]);
     fixture.live(FIRST, 1..=100);
-    assert_eq!(fixture.watcher.queue().pop(), Next::Send(Notification::Event(item(FIRST, 1))));
-    fixture.watcher.update(Queue::rewind);
-    assert_eq!(fixture.budget.pool.used(), CURSOR_BYTES);
-    assert_eq!(fixture.watcher.queue().pop(), Next::CatchUp);
+    assert_eq!(
+        fixture.queue.borrow_mut().pop(NOW),
+        Next::Send(Notification::Event(item(FIRST, 1)))
+    );
+    fixture.queue.borrow_mut().rewind();
+    assert_eq!((fixture.pools.queues.used(), fixture.pools.cursors.used()), (0, CURSOR_BYTES));
+    assert_eq!(fixture.queue.borrow_mut().pop(NOW), Next::CatchUp);
     assert_eq!(fixture.token([100, 0]), [1, 0]);
 }
 
@@ -93,7 +103,7 @@ fn a_watcher_that_has_fallen_behind_is_not_as_fresh_as_its_feeds() {
     let fixture = Fixture::new(&[]);
     assert_eq!(fixture.progress([0, 0], earlier).freshness.confirmed_at, earlier);
     fixture.live(FIRST, 1..=3);
-    fixture.watcher.update(Queue::rewind);
+    fixture.queue.borrow_mut().rewind();
     let expected = Freshness { confirmed_at: earlier, behind: vec![FIRST], unavailable: vec![] };
     assert_eq!(fixture.progress([3, 0], later).freshness, expected);
 }
@@ -111,13 +121,13 @@ fn events_that_another_node_has_sent_are_not_sent_again() {
     let fixture = Fixture::new(&[(FIRST, 5, 3)]);
     fixture.live(FIRST, 4..=7);
     assert_eq!(fixture.events(), [6, 7]);
-    assert!(fixture.watcher.queue().cursors.is_empty());
+    assert!(fixture.queue.borrow_mut().cursors.is_empty());
 }
 
 #[test]
 fn a_token_does_not_go_back_while_this_node_is_behind_the_watcher() {
     let fixture = Fixture::new(&[(FIRST, 5, 3)]);
-    assert!(fixture.watcher.queue().is_token_due(|_| false));
+    assert!(fixture.queue.borrow_mut().is_token_due(|_| false));
     assert_eq!(fixture.token([3, 9]), [5, 9]);
 }
 
@@ -126,7 +136,7 @@ fn catching_up_leaves_no_gap_and_stops_at_the_head() {
     let fixture = Fixture::new(&[(FIRST, 2, 9)]);
     let advance = |after, through| {
         let read = Version(after)..=Version(through);
-        let queued = fixture.watcher.queue().advance(FIRST, read, Version(9));
+        let queued = fixture.queue.borrow_mut().advance(FIRST, read, Version(9));
         queued.map(|(after, through)| (after.get(), through.get()))
     };
     assert_eq!(advance(3, 6), None);
@@ -139,7 +149,7 @@ fn catching_up_leaves_no_gap_and_stops_at_the_head() {
 #[test]
 fn the_first_token_waits_for_missed_events_unless_they_cannot_be_read() {
     let fixture = Fixture::new(&[(FIRST, 2, 9)]);
-    let mut queue = fixture.watcher.queue();
+    let mut queue = fixture.queue.borrow_mut();
     assert!(!queue.is_token_due(|_| true), "a surviving replica may have the events");
     queue.postpone(&item(FIRST, 3));
     assert!(!queue.is_token_due(|_| false));
@@ -150,7 +160,7 @@ fn the_first_token_waits_for_missed_events_unless_they_cannot_be_read() {
 fn the_first_token_of_a_full_resume_waits_for_an_unavailable_partition() {
     let subscription = Subscription { needs_full_resume: true, ..Subscription::default() };
     let fixture = Fixture::with_subscription(&[(FIRST, 2, 9)], subscription);
-    let mut queue = fixture.watcher.queue();
+    let mut queue = fixture.queue.borrow_mut();
     queue.postpone(&item(FIRST, 3));
     assert!(!queue.is_token_due(|_| true));
 }
@@ -158,9 +168,9 @@ fn the_first_token_of_a_full_resume_waits_for_an_unavailable_partition() {
 #[test]
 fn a_watcher_whose_cursors_do_not_fit_is_ended() {
     let fixture = Fixture::new(&[]);
-    let _others = fixture.budget.cursors.charge(fixture.budget.cursors.limit());
+    let _others = fixture.pools.cursors.charge(POOL_BYTES);
     fixture.live(FIRST, 1..=3);
-    fixture.watcher.update(Queue::rewind);
+    fixture.queue.borrow_mut().rewind();
     fixture.live(FIRST, 4..=5);
-    assert_eq!(fixture.watcher.queue().pop(), Next::End);
+    assert_eq!(fixture.queue.borrow_mut().pop(NOW), Next::End);
 }

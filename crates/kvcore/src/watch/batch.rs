@@ -2,16 +2,15 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
 
-use kvcore::log_summary::Anchor;
-use kvcore::partition::KeyEvent;
+use crate::log_summary::Anchor;
+use crate::partition::KeyEvent;
 use placement::{NodeId, PartitionId};
 
-use super::Scope;
 use super::freshness::Freshness;
 use super::token::Position;
-use crate::runtime::memory::{Permit, Pool};
+use super::{Pool, Scope};
+use crate::Time;
 
 /// Allocation overhead of a batch, a token or a key.
 const OVERHEAD_BYTES: usize = 64;
@@ -29,10 +28,10 @@ pub struct Item {
 
 /// The events of one response, ordered by partition and version.
 #[derive(Debug)]
-pub(super) struct Batch {
-    pub items: Box<[Item]>,
-    pub created_at: Instant,
-    _charge: Permit,
+pub struct Batch<P: Pool> {
+    pub(super) items: Box<[Item]>,
+    pub(super) created_at: Time,
+    _charge: P::Permit,
 }
 
 /// The contents of a `progress` event.
@@ -46,34 +45,34 @@ pub struct Progress {
 
 /// A queued `progress` event.
 #[derive(Debug)]
-pub(super) struct Token {
+pub(super) struct Token<P: Pool> {
     pub progress: Arc<Progress>,
-    pub created_at: Instant,
-    _charge: Permit,
+    pub(super) created_at: Time,
+    _charge: P::Permit,
 }
 
-impl Batch {
+impl<P: Pool> Batch<P> {
     /// Creates a batch. Each partition's events must be in version order.
-    pub fn new(mut items: Vec<Item>, queues: &Pool) -> Arc<Self> {
+    pub fn new(mut items: Vec<Item>, queues: &P, now: Time) -> Arc<Self> {
         items.sort_by_key(|item| item.partition);
         let bytes = |item: &Item| size_of::<Item>() + OVERHEAD_BYTES + item.event.key.len();
         let charge = queues.charge(OVERHEAD_BYTES + items.iter().map(bytes).sum::<usize>());
-        Arc::new(Self { items: items.into(), created_at: Instant::now(), _charge: charge })
+        Arc::new(Self { items: items.into(), created_at: now, _charge: charge })
     }
 
     /// Returns the index range of the items in a scope.
-    pub fn range(&self, scope: Scope) -> Range<usize> {
+    pub(super) fn range(&self, scope: Scope) -> Range<usize> {
         let before = |end: u32| self.items.partition_point(|item| item.partition.get() < end);
         before(scope.first)..before(scope.first + scope.count)
     }
 }
 
-impl Token {
-    pub fn new(position: &Position, freshness: Freshness, queues: &Pool) -> Arc<Self> {
+impl<P: Pool> Token<P> {
+    pub fn new(position: &Position, freshness: Freshness, queues: &P, now: Time) -> Arc<Self> {
         let token = position.encode();
         let lists = size_of_val(&freshness.behind[..]) + size_of_val(&freshness.unavailable[..]);
         let charge = queues.charge(OVERHEAD_BYTES + token.len() + lists);
         let progress = Arc::new(Progress { token, freshness });
-        Arc::new(Self { progress, created_at: Instant::now(), _charge: charge })
+        Arc::new(Self { progress, created_at: now, _charge: charge })
     }
 }

@@ -8,14 +8,14 @@
 //! also contains anchors: the log entries that the node learned of most recently. If a restore lost
 //! any entry that the watcher has seen, it also lost these.
 
+use crate::log_summary::Anchor;
+use crate::{LogIndex, LogPosition, Term, Version};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use kvcore::log_summary::Anchor;
-use kvcore::{LogIndex, LogPosition, Term, Version};
 use placement::PartitionId;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::view::View;
+use crate::cluster::ClusterState;
 
 /// One anchor is enough if all disk snapshots were taken at the same instant. The others cover
 /// partitions whose snapshots are older.
@@ -30,7 +30,7 @@ const SUM_BYTES: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Position {
     /// The history that the versions refer to.
-    pub(super) history: History,
+    pub history: History,
     /// The first partition.
     pub(super) first: PartitionId,
     /// For each partition, the version up to which all events have been sent.
@@ -41,21 +41,22 @@ pub struct Position {
 
 /// Identifies a history, within which each version denotes exactly one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct History {
+pub struct History {
     cluster: u64,
     recoveries: u64,
 }
 
 impl History {
-    pub fn of(view: &View) -> Self {
-        let cluster = xxh3_64(view.state.cluster.to_string().as_bytes());
-        Self { cluster, recoveries: view.state.recoveries.len() as u64 }
+    #[must_use]
+    pub fn of(state: &ClusterState) -> Self {
+        let cluster = xxh3_64(state.cluster.to_string().as_bytes());
+        Self { cluster, recoveries: state.recoveries.len() as u64 }
     }
 }
 
 impl Position {
     /// Returns each partition with its version.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (PartitionId, Version)> {
+    pub fn iter(&self) -> impl Iterator<Item = (PartitionId, Version)> {
         (self.first.get()..).map(PartitionId::new).zip(self.versions.iter().copied())
     }
 
@@ -170,11 +171,13 @@ fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use kvcore::cluster::recover_cluster_state;
+    use std::collections::BTreeSet;
+
     use placement::NodeId;
 
     use super::*;
-    use crate::http::tests::fake::first_view;
+    use crate::cluster::recover_cluster_state;
+    use crate::cluster::tests::bootstrapped;
 
     #[test]
     fn a_token_round_trips_and_corrupt_tokens_are_rejected() {
@@ -198,14 +201,11 @@ mod tests {
 
     #[test]
     fn a_recovery_starts_a_new_history() {
-        let view = first_view();
-        let evicted = [2, 3].map(NodeId::from_u128).into();
-        let recovered = recover_cluster_state(
-            &view.state,
-            (NodeId::from_u128(1), Default::default()),
-            &evicted,
-            0,
-        );
-        assert_ne!(History::of(&View::new(recovered.into())), History::of(&view));
+        let state = bootstrapped(&["a", "b", "c"]);
+        let mut evicted: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
+        let survivor = evicted.pop_first().unwrap();
+
+        let recovered = recover_cluster_state(&state, (survivor, Default::default()), &evicted, 0);
+        assert_ne!(History::of(&recovered), History::of(&state));
     }
 }

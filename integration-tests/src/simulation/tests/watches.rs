@@ -1,0 +1,36 @@
+//! Watches while a node fails.
+
+use kvcore::Level;
+
+use super::test_cluster::{PARTITION, TestCluster, group, serving_leader};
+use crate::measure::key_in;
+use crate::simulation::Setup;
+use crate::simulation::profile::SECONDS;
+use crate::simulation::watchers::Connection;
+
+const NODES: usize = 4;
+
+#[test]
+fn a_watch_leaves_a_hung_node_while_watches_open_on_new_prefixes() {
+    let setup = Setup { initial_nodes: NODES, level: Level::NEWEST, ..Setup::scripted(1) };
+    let mut cluster = TestCluster::with(setup);
+    let (hung, followers) = (cluster.leader(), cluster.followers());
+    let outsider = (0..NODES).find(|node| *node != hung && !followers.contains(node)).unwrap();
+    let key = format!("{{{}}}/key", key_in(PARTITION, 2, "tag"));
+
+    // A node without a replica polls the leader.
+    let connection = cluster.world.new_connection(key.clone().into(), 60 * SECONDS);
+    let connection = Connection { new_prefixes_per_mille: 1000, ..connection };
+    cluster.world.serve_watch(outsider, connection);
+    cluster.run(SECONDS);
+    cluster.write(hung, &key, "before");
+    cluster.wait_within(SECONDS, "the first event", |world| world.counters.events_delivered == 1);
+
+    cluster.world.pause(hung, 30 * SECONDS, false);
+    let successor = |world: &_| serving_leader(world, group()).filter(|node| *node != hung);
+    cluster.wait_until("a new leader", |world| successor(world).is_some());
+    cluster.write(successor(&cluster.world).unwrap(), &key, "after");
+    cluster.wait_within(SECONDS, "the second event", |world| world.counters.events_delivered == 2);
+
+    cluster.heal_and_check();
+}
