@@ -20,7 +20,6 @@ use super::deletions::{
 };
 use super::survey::Survey;
 use super::{Obstacle, SLICE_BYTES_MIN, inspect, slice_bytes};
-use crate::damage::AgeSampler;
 use crate::database::Database;
 use crate::guard::DiskGuard;
 use crate::keys::{self, Family, KeyRange};
@@ -45,7 +44,6 @@ pub struct Compactor {
     deletions_not_before: Instant,
     meter: LoadMeter,
     survey: Survey,
-    ages: AgeSampler,
     /// RocksDB's super version number when the blobs were last measured.
     measured_super_version: u64,
     have_files_changed: bool,
@@ -69,7 +67,6 @@ impl Compactor {
             meter: LoadMeter::new(now),
             survey: Survey::new(now),
             measured_super_version: 0,
-            ages: AgeSampler::default(),
             have_files_changed: true,
             may_have_obsolete_files: false,
             rewrite_through: None,
@@ -101,7 +98,7 @@ impl Compactor {
             self.may_have_obsolete_files = true;
             are_ages_outdated.store(true, Ordering::Relaxed);
         }
-        if let Err(error) = self.ages.step(&self.database, now) {
+        if let Err(error) = self.database.track_ages(now) {
             tracing::debug!(%error, "cannot record the ages of the files");
         }
         if self.meter.update(&self.database, now) {

@@ -82,13 +82,20 @@ impl Ages {
 
 /// Stores samples from just before and after each change of the data files.
 #[derive(Debug, Default)]
-pub(crate) struct AgeSampler {
+pub(super) struct AgeSampler {
     recent: VecDeque<Sample>,
     next_at: Option<Instant>,
 }
 
+impl Database {
+    /// Keeps the stored samples current. Call it a few times a second.
+    pub(crate) fn track_ages(&self, now: Instant) -> Result<(), StorageError> {
+        self.inner.damage.sampler.lock().step(self, now)
+    }
+}
+
 impl AgeSampler {
-    pub fn step(&mut self, database: &Database, now: Instant) -> Result<(), StorageError> {
+    fn step(&mut self, database: &Database, now: Instant) -> Result<(), StorageError> {
         if !database.records_ages() {
             return Ok(());
         }

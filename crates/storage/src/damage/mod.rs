@@ -27,7 +27,7 @@ use crate::internals::FileName;
 use crate::keys::Family;
 use crate::read_point::Mark;
 
-pub(crate) use ages::{AgeSampler, Ages};
+pub(crate) use ages::Ages;
 pub(crate) use list::{damaged_file_in, is_damage, persist_for_next_start};
 pub use readable::ReadRowsError;
 pub(crate) use rewrite::PendingRewrites;
@@ -51,6 +51,7 @@ pub(crate) struct DamageState {
     staleness: Mutex<BTreeMap<FileName, bool>>,
     /// Whether the files or a replica's generation have changed since the files' ages were recorded.
     pub are_ages_outdated: AtomicBool,
+    sampler: Mutex<ages::AgeSampler>,
     pub rewrites: PendingRewrites,
 }
 

@@ -15,7 +15,6 @@ use kvcore::{Generation, LogIndex};
 
 use super::damaged_files::{flip, newest_file, restart_with};
 use super::support::*;
-use crate::damage::AgeSampler;
 use crate::keys::{self, Family};
 use crate::snapshot::RebuildWriter;
 use crate::{Database, ReadRowsError};
@@ -220,7 +219,6 @@ fn older_files_do_not_stand_in_for_a_period_that_both_replicas_have_lost() {
 #[test]
 fn a_file_that_is_flushed_between_steady_writes_has_a_lower_bound() {
     let mut replica = Replica::new(SMALL);
-    let mut sampler = AgeSampler::default();
     let database = replica.fixture.database.clone();
     let mut now = Instant::now();
     for index in 11..=16 {
@@ -230,7 +228,7 @@ fn a_file_that_is_flushed_between_steady_writes_has_a_lower_bound() {
             database.inner.damage.are_ages_outdated.store(true, Ordering::Relaxed);
         }
         now += Duration::from_secs(1);
-        sampler.step(&database, now).unwrap();
+        database.track_ages(now).unwrap();
         if index == 13 {
             replica.fixture.flush();
         }

@@ -7,7 +7,7 @@ use kvcore::{Event, Level, Reply};
 use migration::Step;
 
 use super::seeds::{run_all, seeds};
-use super::test_cluster::{PARTITION, TestCluster, group, serving_leader};
+use super::test_cluster::{PARTITION, TestCluster, group, serving_leader, stored};
 use crate::simulation::profile::{FaultWeights, Profile, SECONDS};
 use crate::simulation::{Setup, World, run};
 
@@ -169,7 +169,9 @@ fn replicas_that_lose_one_key_in_files_of_different_periods_recover_it() {
     }
 
     cluster.write(leader, "b", "new");
-    cluster.run(SECONDS);
+    let is_new = |world: &World, node| stored(world, node, "b").is_some_and(|it| it.value == "new");
+    cluster.wait_until("three copies", |world| (0..3).all(|node| is_new(world, node)));
+    assert!(cluster.world.nodes[first].disk.is_damaged(PARTITION), "it was repaired too early");
     for node in [leader, second] {
         assert!(cluster.world.nodes[node].disk.damage_range(PARTITION, records()));
     }
