@@ -93,6 +93,9 @@ fn feed_state(hasher: &mut Xxh3, state: &PartitionState) {
     if let Some(base) = &state.time_base {
         hasher.update(&codec::encode(base));
     }
+    if state.discards != 0 {
+        hasher.update(&state.discards.to_le_bytes());
+    }
 }
 
 /// The number of sub-ranges with their own checksums: enough to locate a difference, and few enough

@@ -40,6 +40,7 @@ impl Recount {
 
     pub fn finish(self) -> PartitionState {
         let mut state = self.state;
+        state.discards = state.discards.saturating_add(1);
         if self.drops_transactions {
             state.transactions.forget_rows();
         }

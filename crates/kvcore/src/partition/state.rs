@@ -39,6 +39,10 @@ pub struct PartitionState {
     /// The timeline that the partition's time follows.
     #[serde(with = "Since::<18>")]
     pub time_base: Option<TimeBase>,
+    /// How often an operator has discarded unreadable rows. That is no log entry, so two replicas with
+    /// different counts differ even at the same index.
+    #[serde(with = "Since::<18>")]
+    pub discards: u32,
 }
 
 impl PartitionState {

@@ -138,8 +138,13 @@ pub fn choose_basis(
         return Some(Basis { index: applied, state, own: None, sources: vec![source] });
     }
 
-    let mut sources: Vec<_> = others.iter().collect();
-    sources.retain(|other| other.data != DataState::Untrusted && other.applied <= own.applied);
+    // Rows from before and after a discard never mix. The older replica waits for a snapshot.
+    let mut sources: Vec<_> = others.iter().filter(|it| it.data != DataState::Untrusted).collect();
+    if sources.iter().any(|other| other.state.discards > own.state.discards) {
+        return None;
+    }
+
+    sources.retain(|it| it.applied <= own.applied && it.state.discards == own.state.discards);
     sources.sort_by_key(|other| std::cmp::Reverse(other.applied));
     let sources = sources.iter().map(|other| other.source).collect();
     Some(Basis { index: own.applied, state: own.state, own: Some(own.source), sources })
@@ -158,7 +163,9 @@ pub fn may_discard(
 ) -> bool {
     let needs_snapshot = |other: &ReplicaState| match other.data {
         DataState::Healthy => other.last < truncated,
-        DataState::Damaged => other.applied <= own.applied,
+        DataState::Damaged => {
+            (other.state.discards, other.applied) <= (own.state.discards, own.applied)
+        }
         DataState::Untrusted => true,
     };
     let is_accounted_for = |member: &Member| {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::ids::ReplicaId;
+use crate::partition::Recount;
 
 const INDEX: LogIndex = LogIndex(20);
 
@@ -79,6 +80,27 @@ fn a_replica_waits_for_a_healthy_voter_and_otherwise_uses_the_replicas_that_are_
     let copy = choose(&[state(4, DataState::Healthy, 22)]).unwrap();
     assert_eq!((copy.index, copy.own, copy.sources), (LogIndex(22), None, vec![source(4)]));
     assert_eq!(sources(&[state(4, DataState::Healthy, 23)]), Some(Vec::new()));
+}
+
+#[test]
+fn rows_from_before_and_after_a_discard_never_mix() {
+    let after_discard = |replica: ReplicaState| {
+        let state = Recount::new(replica.state, |_, _| false).finish();
+        ReplicaState { state, ..replica }
+    };
+    let choose = |own: ReplicaState, other: ReplicaState| {
+        choose_basis(&own, INDEX, &[other], &configuration()).map(|basis| basis.sources)
+    };
+
+    // The damaged replica has applied further entries since the other one responded to its survey.
+    let own = state(1, DataState::Damaged, 20);
+    for (number, data) in
+        [(2, DataState::Healthy), (2, DataState::Damaged), (4, DataState::Healthy)]
+    {
+        assert_eq!(choose(own, state(number, data, 18)), Some(vec![source(number)]));
+        assert_eq!(choose(own, after_discard(state(number, data, 18))), None);
+    }
+    assert_eq!(choose(after_discard(own), state(2, DataState::Damaged, 20)), Some(Vec::new()));
 }
 
 #[test]
