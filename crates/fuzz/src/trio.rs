@@ -144,7 +144,8 @@ fn with_plan(is_published: bool) -> ClusterState {
         let skip =
             |number| (MoveId { plan, number }, Some(Step::Pending), Advance::to(Transition::Skip));
         let _ = apply(ClusterCommand::Advance { epoch, moves: (0..9).map(skip).collect(), at_ms });
-        let published = apply(ClusterCommand::Publish { plan, base_epoch: epoch, at_ms, full: [].into() });
+        let published =
+            apply(ClusterCommand::Publish { plan, base_epoch: epoch, at_ms, full: [].into() });
         assert_eq!(published, ClusterOutcome::Done);
     }
     state

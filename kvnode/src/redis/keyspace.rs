@@ -7,6 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use kvapi::claim::is_marker;
 use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX, ScanOrder};
 use kvcore::Level;
+use kvcore::listing::KeyRange;
 use kvredis::info::KeyCounts;
 use kvredis::operation::OperationKind;
 use kvredis::reply::REPLY_BYTES_MAX;
@@ -18,7 +19,6 @@ use super::serve::RedisServer;
 use crate::admission::Cost;
 use crate::frontend::auth::{Caller, Permission};
 use crate::observability::clients::trace;
-use crate::rpc::scan::KeyRange;
 
 /// The number of keys that are matched against a pattern before the task yields.
 const KEYS_PER_YIELD: usize = 64;

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX};
+use kvcore::listing::{KeyRange, ScanResult};
 use kvcore::partition::ClockOffset;
 use kvcore::transaction::serve::Holders;
 use kvcore::{Generation, LogIndex};
@@ -22,7 +23,6 @@ use placement::PartitionId;
 use storage::{Page, PageRequest, ReadPoint, StorageError};
 
 use self::row::{Contents, Listed, ROW_BYTES, Row};
-use crate::rpc::scan::{KeyRange, ScanResult};
 use crate::runtime::memory::{Permit, Pool};
 use crate::runtime::threads::map_concurrently;
 

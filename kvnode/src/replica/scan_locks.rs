@@ -5,6 +5,7 @@
 //! waits for any lock whose record has expired.
 
 use bytes::Bytes;
+use kvcore::listing::ScanResult;
 use kvcore::partition::transaction::Lock;
 use kvcore::partition::{Need, RecordHead};
 use kvcore::transaction::recovery::is_abandoned;
@@ -12,7 +13,6 @@ use kvcore::transaction::serve::Holders;
 use storage::{CacheLookup, LockRange, ReadPoint, StorageError, decode_lock};
 
 use super::cursors::{PartitionInfo, ReadContext, Unreadable};
-use crate::rpc::scan::ScanResult;
 
 /// Returns the holders of locks on the keys that `page` covers. `arrival` is the read point of the
 /// scan's first attempt, and `locked` are the partitions that may have locks.

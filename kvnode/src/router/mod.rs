@@ -20,7 +20,6 @@ mod grouped_reads;
 mod hints;
 mod lock_queue;
 mod lock_recovery;
-mod merge;
 mod multi_key;
 mod outages;
 mod partial_reads;
@@ -67,10 +66,10 @@ use counts::RouteCounts;
 pub use grouped_reads::RecordsByKey;
 use hints::LeaderHints;
 pub use kvapi::Consistency;
+pub use kvcore::listing::KeyPage;
 pub use kvcore::routing::RequestOptions;
 use outages::Outages;
 use request::{ClusterRequest, RateShares, Read, TransferLeadership, Write};
-pub use scan::KeyPage;
 use unresponsive::UnresponsiveNodes;
 
 /// A response, with metadata about where it was served.

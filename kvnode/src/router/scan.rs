@@ -1,8 +1,4 @@
-//! Scans across partitions in either direction: in key order, or one partition after another.
-//!
-//! Each leader merges the keys of its own partitions, and the coordinating node merges the leaders'
-//! responses. It requests a small share of the page from each leader, and requests more only where
-//! a share is exhausted. The cost of a page is therefore roughly proportional to its size.
+//! Fetches the parts of a scan from the leaders. [`kvcore::listing`] assembles the page.
 //!
 //! Responses are charged to the scan pool as they arrive. A scan that does not fit drops its
 //! results, and restarts with one of the few permits for large scans.
@@ -11,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use kvapi::scan::ScanOrder;
-use kvcore::partition::Record;
+use kvcore::listing::{self, KeyPage, KeyRange, Leaders, NodeResult, ScanResult};
+use kvcore::partition::RecordError;
 use kvcore::routing::{Network, Ticket, candidates};
 use kvcore::transaction::driver::LockWait;
 use kvcore::{GroupId, Overload, Rejection};
@@ -23,12 +19,10 @@ use placement::{NodeId, PartitionId, key_tag};
 use tokio::time::{sleep, sleep_until, timeout_at};
 
 use super::Router;
-use super::merge::{Merge, Next};
 use super::route::{ATTEMPT_TIMEOUT, BACKOFF, no_leader};
 use crate::admission;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
-use crate::rpc::scan::{KeyRange, ScanResult};
 use crate::runtime::clock::halfway_to;
 use crate::runtime::memory::{Permit, Pool, Purpose};
 use crate::transport::{CallError, NotSent};
@@ -45,26 +39,13 @@ const SMALL_SCAN_BYTES: usize = 128 << 10;
 const LARGE_FETCH_BYTES_MAX: usize = 16 << 20;
 /// Maximum concurrent scans that may wait for unavailable partitions.
 const WAITING_SCANS_MAX: usize = SCANS_MAX / 4;
-/// Maximum partitions queried concurrently. The concurrency doubles up to this limit while the page
-/// is not full.
-const CONCURRENCY_MAX: usize = 32;
 
 /// Maximum timeout for one node's response. It is long because a share of a large scan can be slow.
 const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
-/// A page of a scan.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyPage {
-    pub records: Vec<(Bytes, Record)>,
-    /// Whether there may be more keys after the last record.
-    pub more: bool,
-}
-
-/// One node's result, with the partitions that it covers.
-type NodeResult = (Vec<PartitionId>, ScanResult);
-
 /// One attempt to assemble a page.
 struct Scan<'a> {
+    router: &'a Router,
     deadline: Instant,
     /// Whether the scan holds a permit for large scans.
     is_large: bool,
@@ -84,6 +65,33 @@ impl Scan<'_> {
         }
         memory.resize(total);
         Ok(result)
+    }
+}
+
+impl Leaders for Scan<'_> {
+    type Error = RequestError;
+
+    fn undecodable(error: RecordError) -> RequestError {
+        RequestError::Storage { reason: error.to_string() }
+    }
+
+    fn partition_of(&self, key: &[u8]) -> Result<PartitionId, RequestError> {
+        self.router.partition_of(key)
+    }
+
+    fn concurrency_max(&self, range: &KeyRange) -> usize {
+        match self.is_large && !range.keys_only {
+            true => LARGE_FETCH_BYTES_MAX / self.router.store.value_bytes_max.max(1),
+            false => usize::MAX,
+        }
+    }
+
+    fn fetch(
+        &self,
+        partitions: Vec<PartitionId>,
+        range: &KeyRange,
+    ) -> impl Future<Output = Result<Vec<NodeResult>, RequestError>> + Send {
+        self.router.fetch(partitions, range, self)
     }
 }
 
@@ -130,7 +138,8 @@ impl Router {
             else {
                 break;
             };
-            let scan = Scan { deadline, is_large, pool, memory: Mutex::new(pool.charge(0)) };
+            let scan =
+                Scan { router: self, deadline, is_large, pool, memory: Mutex::new(pool.charge(0)) };
             match self.try_scan(range.clone(), order, skipped, &scan).await {
                 Err(RequestError::Overloaded(_)) if Instant::now() < deadline => {}
                 // The scan spent its time queuing, so the timeout does not imply that the leader is
@@ -161,115 +170,9 @@ impl Router {
         };
         partitions.retain(|partition| !skipped.contains(partition));
         match order {
-            ScanOrder::Key => self.scan_by_key(partitions, range, scan).await,
-            ScanOrder::Partition => self.scan_by_partition(partitions, range, scan).await,
+            ScanOrder::Key => listing::by_key(scan, partitions, range).await,
+            ScanOrder::Partition => listing::by_partition(scan, partitions, range).await,
         }
-    }
-
-    async fn scan_by_key(
-        &self,
-        partitions: Vec<PartitionId>,
-        range: KeyRange,
-        scan: &Scan<'_>,
-    ) -> Result<KeyPage, RequestError> {
-        let mut page = PageBuilder::new(&range);
-        let mut merge = Merge::new(range.reverse);
-        let mut wanted = Some((partitions, range.start().cloned()));
-        loop {
-            if let Some((partitions, start)) = wanted.take() {
-                let range = page.rest(&range).with_start(start);
-                for (partitions, result) in self.fetch(partitions, &range, scan).await? {
-                    let last = result.records.last().map(|(key, _)| key.clone());
-                    let rest = result.more.then(|| (partitions, last.or(range.start().cloned())));
-                    merge.add(result.records, rest);
-                }
-            }
-            if page.is_full() {
-                return Ok(page.finish(merge.has_more()));
-            }
-            match merge.next() {
-                Next::Item(key, record) => page.add(key, record)?,
-                Next::Refill(partitions, start) => wanted = Some((partitions, start)),
-                Next::End => return Ok(page.finish(false)),
-            }
-        }
-    }
-
-    async fn scan_by_partition(
-        &self,
-        mut partitions: Vec<PartitionId>,
-        range: KeyRange,
-        scan: &Scan<'_>,
-    ) -> Result<KeyPage, RequestError> {
-        let mut page = PageBuilder::new(&range);
-        if range.reverse {
-            partitions.reverse();
-        }
-
-        let mut start = range.start().cloned();
-        let mut is_resuming = false;
-        if let Some(start) = &start {
-            // The previous page's last key identifies the partition to resume in.
-            let reached = self.partition_of(start)?;
-            partitions.retain(|it| if range.reverse { *it <= reached } else { *it >= reached });
-            is_resuming = partitions.first() == Some(&reached);
-        }
-        start = start.filter(|_| is_resuming);
-
-        let concurrency_max = match scan.is_large && !range.keys_only {
-            true => LARGE_FETCH_BYTES_MAX / self.store.value_bytes_max.max(1),
-            false => CONCURRENCY_MAX,
-        };
-        let mut concurrency = 1;
-        let mut remaining = &partitions[..];
-        while !remaining.is_empty() {
-            let batch = &remaining[..concurrency.min(remaining.len())];
-            let share = page.rest(&range);
-            let attempts = batch.iter().enumerate().map(|(index, partition)| {
-                let start = start.clone().filter(|_| index == 0);
-                let bytes_max = share.bytes_max / u32::try_from(batch.len()).unwrap_or(u32::MAX);
-                let range = KeyRange { bytes_max, ..share.clone() }.with_start(start);
-                async move { self.scan_partition(*partition, &range, scan).await }
-            });
-
-            for (index, result) in join_all(attempts).await.into_iter().enumerate() {
-                let mut result = result?;
-                let mut reached = start.take();
-                loop {
-                    reached = result.records.last().map(|(key, _)| key.clone()).or(reached);
-                    for (key, record) in result.records {
-                        if page.is_full() {
-                            return Ok(page.finish(true));
-                        }
-                        page.add(key, record)?;
-                    }
-
-                    if page.is_full() {
-                        return Ok(page.finish(result.more || remaining.len() > index + 1));
-                    }
-                    if !result.more {
-                        break;
-                    }
-                    let range = page.rest(&range).with_start(reached.clone());
-                    result = self.scan_partition(batch[index], &range, scan).await?;
-                }
-            }
-
-            remaining = &remaining[batch.len()..];
-            concurrency = (2 * concurrency).min(concurrency_max.clamp(1, CONCURRENCY_MAX));
-        }
-
-        Ok(page.finish(false))
-    }
-
-    async fn scan_partition(
-        &self,
-        partition: PartitionId,
-        range: &KeyRange,
-        scan: &Scan<'_>,
-    ) -> Result<ScanResult, RequestError> {
-        let mut results = self.fetch(vec![partition], range, scan).await?;
-        Ok(results.pop().map(|(_, result)| result).unwrap_or_default())
     }
 
     /// Fetches a share of the range from the leaders of these partitions, and retries until every
@@ -502,81 +405,5 @@ fn share_of(range: &KeyRange, nodes: usize) -> KeyRange {
         keys_max: part(range.keys_max, KEYS_MIN),
         bytes_max: part(range.bytes_max, BYTES_MIN),
         ..range.clone()
-    }
-}
-
-/// A page under construction.
-#[derive(Debug)]
-struct PageBuilder {
-    records: Vec<(Bytes, Record)>,
-    keys_left: u32,
-    bytes_left: u32,
-    /// Whether a record did not fit.
-    is_truncated: bool,
-}
-
-impl PageBuilder {
-    fn new(range: &KeyRange) -> Self {
-        let keys_left = range.keys_max;
-        let bytes_left = range.bytes_max;
-        Self { records: Vec::new(), keys_left, bytes_left, is_truncated: false }
-    }
-
-    fn is_full(&self) -> bool {
-        self.keys_left == 0 || self.bytes_left == 0 || self.is_truncated
-    }
-
-    /// Returns `range` with its limits reduced to the page's remaining capacity.
-    fn rest(&self, range: &KeyRange) -> KeyRange {
-        KeyRange { keys_max: self.keys_left, bytes_max: self.bytes_left, ..range.clone() }
-    }
-
-    /// Adds a record. A record that does not fit ends the page, except that the first record is
-    /// always added.
-    fn add(&mut self, key: Bytes, record: Bytes) -> Result<(), RequestError> {
-        let bytes = u32::try_from(key.len() + record.len()).unwrap_or(u32::MAX);
-        if bytes > self.bytes_left && !self.records.is_empty() {
-            self.is_truncated = true;
-            return Ok(());
-        }
-        let record = Record::decode(record)
-            .map_err(|error| RequestError::Storage { reason: error.to_string() })?;
-        self.records.push((key, record));
-        self.keys_left -= 1;
-        self.bytes_left = self.bytes_left.saturating_sub(bytes);
-        Ok(())
-    }
-
-    fn finish(self, more: bool) -> KeyPage {
-        KeyPage { records: self.records, more: more || self.is_truncated }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use kvcore::Version;
-
-    use super::*;
-
-    #[test]
-    fn a_record_that_does_not_fit_is_left_for_the_next_page() {
-        let range = KeyRange { keys_max: 10, bytes_max: 1000, ..KeyRange::default() };
-        let record = |bytes| {
-            let value = vec![7; bytes].into();
-            let version = Version(1);
-            Record { version, expires_at_ms: None, content_type: None, value }.encode()
-        };
-        let mut page = PageBuilder::new(&range);
-        page.add("a".into(), record(900)).unwrap();
-        assert!(!page.is_full());
-        page.add("b".into(), record(900)).unwrap();
-        assert!(page.is_full());
-        let page = page.finish(false);
-        assert_eq!((page.records.len(), page.more), (1, true));
-
-        let mut page = PageBuilder::new(&range);
-        page.add("long".into(), record(5000)).unwrap();
-        let page = page.finish(false);
-        assert_eq!((page.records.len(), page.more), (1, false));
     }
 }

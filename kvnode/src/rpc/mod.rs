@@ -6,6 +6,5 @@ pub mod error;
 pub mod excerpt;
 pub mod lock_queue;
 pub mod messages;
-pub mod scan;
 pub mod timings;
 pub mod transactions;

@@ -5,11 +5,11 @@ use std::time::Instant;
 use futures_util::future::try_join_all;
 use kvapi::ProblemCode;
 use kvapi::scan::{PAGE_BYTES_MAX, ScanOrder};
+use kvcore::listing::KeyRange;
 use kvredis::Database;
 
 use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::http::server::app::App;
-use crate::rpc::scan::KeyRange;
 
 /// Rejects the request if an existing key would become part of a database, where `FLUSHDB` could
 /// delete it.

@@ -14,6 +14,7 @@ use kvapi::scan::{
 };
 use kvapi::schemas::Base64;
 use kvcore::Level;
+use kvcore::listing::KeyRange;
 use kvcore::partition::{Limits, Record};
 use placement::{PartitionId, key_tag};
 use serde::Deserialize;
@@ -31,7 +32,6 @@ use crate::http::server::values::{decode_text_or_base64, text_or_base64};
 use crate::observability::clients::trace;
 use crate::router::KeyPage;
 use crate::rpc::error::RequestError;
-use crate::rpc::scan::KeyRange;
 
 /// Parameters of a scan.
 #[derive(Debug, Deserialize, IntoParams)]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 /// A k-way merge of sorted lists. `S` identifies a list's source, and `T` is the value of each key.
 #[derive(Debug)]
-pub struct Merge<S, T> {
+pub(super) struct Merge<S, T> {
     /// Whether keys are in descending order.
     reverse: bool,
     lists: Vec<List<S, T>>,
@@ -25,7 +25,7 @@ struct List<S, T> {
 
 /// The next step of a merge.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Next<S, T> {
+pub(super) enum Next<S, T> {
     /// The next key and its value.
     Item(Bytes, T),
     /// The caller must first fetch more keys from this source, after this key, and add them.

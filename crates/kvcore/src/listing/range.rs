@@ -1,9 +1,10 @@
 //! Requests and responses for key scans.
 
 use bytes::Bytes;
-use kvcore::codec::Since;
 use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
+
+use crate::codec::Since;
 
 /// The key range and limits of one page of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,14 +81,16 @@ impl KeyRange {
     }
 
     /// Returns the size of the prefix and the bounds in bytes.
-    pub(super) fn size(&self) -> usize {
+    #[must_use]
+    pub fn size(&self) -> usize {
         self.prefix.len() + self.after.iter().chain(&self.before).map(Bytes::len).sum::<usize>()
     }
 }
 
 impl ForwardRange {
     /// Returns the size of the prefix and the bound in bytes.
-    pub(super) fn size(&self) -> usize {
+    #[must_use]
+    pub fn size(&self) -> usize {
         self.prefix.len() + self.after.as_ref().map_or(0, Bytes::len)
     }
 }

@@ -1,0 +1,88 @@
+//! A page of a scan, and its limits.
+
+use bytes::Bytes;
+
+use super::KeyRange;
+use crate::partition::{Record, RecordError};
+
+/// A page of a scan.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyPage {
+    pub records: Vec<(Bytes, Record)>,
+    /// Whether there may be more keys after the last record.
+    pub more: bool,
+}
+
+/// A page under construction.
+#[derive(Debug)]
+pub(super) struct PageBuilder {
+    records: Vec<(Bytes, Record)>,
+    keys_left: u32,
+    bytes_left: u32,
+    /// Whether a record did not fit.
+    is_truncated: bool,
+}
+
+impl PageBuilder {
+    pub fn new(range: &KeyRange) -> Self {
+        let keys_left = range.keys_max;
+        let bytes_left = range.bytes_max;
+        Self { records: Vec::new(), keys_left, bytes_left, is_truncated: false }
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.keys_left == 0 || self.bytes_left == 0 || self.is_truncated
+    }
+
+    /// Returns `range` with its limits reduced to the page's remaining capacity.
+    pub fn rest(&self, range: &KeyRange) -> KeyRange {
+        KeyRange { keys_max: self.keys_left, bytes_max: self.bytes_left, ..range.clone() }
+    }
+
+    /// Adds a record. A record that does not fit ends the page, except that the first record is
+    /// always added.
+    pub fn add(&mut self, key: Bytes, record: Bytes) -> Result<(), RecordError> {
+        let bytes = u32::try_from(key.len() + record.len()).unwrap_or(u32::MAX);
+        if bytes > self.bytes_left && !self.records.is_empty() {
+            self.is_truncated = true;
+            return Ok(());
+        }
+        let record = Record::decode(record)?;
+        self.records.push((key, record));
+        self.keys_left -= 1;
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        Ok(())
+    }
+
+    pub fn finish(self, more: bool) -> KeyPage {
+        KeyPage { records: self.records, more: more || self.is_truncated }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Version;
+
+    #[test]
+    fn a_record_that_does_not_fit_is_left_for_the_next_page() {
+        let range = KeyRange { keys_max: 10, bytes_max: 1000, ..KeyRange::default() };
+        let record = |bytes| {
+            let value = vec![7; bytes].into();
+            let version = Version(1);
+            Record { version, expires_at_ms: None, content_type: None, value }.encode()
+        };
+        let mut page = PageBuilder::new(&range);
+        page.add("a".into(), record(900)).unwrap();
+        assert!(!page.is_full());
+        page.add("b".into(), record(900)).unwrap();
+        assert!(page.is_full());
+        let page = page.finish(false);
+        assert_eq!((page.records.len(), page.more), (1, true));
+
+        let mut page = PageBuilder::new(&range);
+        page.add("long".into(), record(5000)).unwrap();
+        let page = page.finish(false);
+        assert_eq!((page.records.len(), page.more), (1, false));
+    }
+}
