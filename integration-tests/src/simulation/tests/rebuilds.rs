@@ -44,12 +44,6 @@ fn every_invariant_holds_while_ranges_are_unreadable_on_every_replica() {
     assert!(counters.rebuilds > 0 && counters.pages_from_older_replicas > 0, "{counters}");
 }
 
-/// A node restarts with a clock that is behind, and leads before it has learned the cluster's time.
-#[test]
-fn a_new_leader_serves_no_expired_value_while_it_has_only_its_own_clock() {
-    assert_eq!(run(setup(709)).violation, None);
-}
-
 fn with_keys(spares: usize) -> TestCluster {
     let profile = Profile { clients: 0, ..Profile::calm() };
     let mut cluster = TestCluster::with(Setup { profile, spares, ..Setup::scripted(1) });

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, Health};
+use kvcore::decisions::survey::Survey;
 use kvcore::faults::Hold;
+use kvcore::report::{RaftRole, ReplicaReport, Reports};
 use kvcore::{Event, GroupId, Reply};
 use migration::Step;
 use placement::{Change, NodeId, PartitionId};
@@ -30,6 +32,29 @@ impl TestCluster {
         });
         let survivors = survivors.collect();
         self.execute(ClusterCommand::Recover { lost_nodes: self.ids(lost), survivors, at_ms: 0 })
+    }
+
+    /// Checks that a replica which the recovery has left out does not make the partition look stuck
+    /// again, although it has applied as much as the survivor and has a higher term.
+    fn check_superseded_replica_is_ignored(&self, survivor: usize, mut superseded: ReplicaReport) {
+        let state = self.cluster_state();
+        let mut reports = self.world.reports();
+        let replicas = &mut reports.get_mut(&self.id(survivor)).unwrap().replicas;
+        let recovered = replicas.iter_mut().find(|it| it.partition == PARTITION).unwrap();
+        recovered.raft.role = RaftRole::Follower;
+        superseded.raft.role = RaftRole::Follower;
+        superseded.raft.applied = recovered.raft.applied;
+        superseded.raft.term = recovered.raft.term + 1;
+
+        let availability = |reports: &Reports| {
+            let is_live = |node| reports.contains_key(&node);
+            Survey { state: &state, reports, is_live }.partitions()
+        };
+        let expected = availability(&reports);
+        let (_, other) = reports.iter_mut().find(|(node, _)| **node != self.id(survivor)).unwrap();
+        other.replicas.push(superseded);
+        other.replicas.sort_by_key(|it| it.partition);
+        assert_eq!(availability(&reports), expected);
     }
 
     /// Restarts the old majority, and checks that none of its nodes leads or holds a lease.
@@ -70,6 +95,8 @@ fn a_partition_recovers_from_its_surviving_replica_and_ignores_the_old_majority(
     lost.sort_by_key(|node| votes(node));
     let survivor = lost.pop().unwrap();
     assert!(lost.iter().filter(|node| votes(node)).count() < 2, "another ring would do");
+    let replicas = cluster.world.reports().remove(&cluster.id(lost[0])).unwrap().replicas;
+    let superseded = replicas.into_iter().find(|it| it.partition == PARTITION).unwrap();
     for node in &lost {
         cluster.world.kill(*node, LONG_DOWNTIME);
     }
@@ -83,6 +110,7 @@ fn a_partition_recovers_from_its_surviving_replica_and_ignores_the_old_majority(
     assert_eq!(cluster.recover(survivor, &lost), ClusterOutcome::Done);
     cluster.wait_until("a leader", |world| serving_leader(world, group()) == Some(survivor));
     assert!(cluster.stored(survivor, "k").is_some());
+    cluster.check_superseded_replica_is_ignored(survivor, superseded);
     cluster.write(survivor, "k", "after the recovery");
     cluster.old_majority_returns(&lost);
 

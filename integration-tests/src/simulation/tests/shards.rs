@@ -26,13 +26,6 @@ fn every_invariant_holds_with_shards() {
     holds(72, |seed| Setup { shards: ANY, ..Setup::of_seed(seed) }, run);
 }
 
-/// A replica that the recovery has superseded has applied as much as the survivor, and has a higher term.
-#[test]
-fn a_recovered_partition_is_not_recovered_again() {
-    let setup = Setup { shards: ANY, ..Setup::of_seed(25_281_995_555) };
-    assert_eq!(run(setup).violation, None);
-}
-
 #[test]
 fn every_invariant_holds_while_shards_sleep() {
     holds(24, |seed| Setup { shards: ANY, ..idle_setup(seed) }, run);

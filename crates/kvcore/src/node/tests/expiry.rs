@@ -310,3 +310,22 @@ fn a_new_leader_evaluates_no_condition_before_it_knows_the_time() {
     let reply = write(&mut trio, leader, delete);
     assert_eq!(reply, Reply::Written(WriteOutcome::ConditionFailed(None)));
 }
+
+#[test]
+fn a_new_leader_serves_no_key_that_can_expire_while_it_has_only_its_own_clock() {
+    for (command, is_served) in [(super::put("k", "v"), true), (put("k", 60_000, None), false)] {
+        let (mut trio, leader) = with_leader(0);
+        write(&mut trio, leader, command);
+        trio.run_for(Duration::from_secs(1));
+
+        trio.loses_heartbeats = true;
+        (0..3).for_each(|number| trio.restart(number));
+        let leader = trio.run_until("a leader", |trio| trio.leader(group()));
+        let read = trio.send(leader, |reply| Event::Read { partition: PARTITION, reply });
+        trio.run_for(Duration::from_millis(200));
+        assert_eq!(trio.reply(read).is_some(), is_served);
+
+        trio.loses_heartbeats = false;
+        assert_eq!(trio.run_until("the reply", |trio| trio.reply(read)), Reply::Readable);
+    }
+}

@@ -45,6 +45,8 @@ pub struct Trio {
     pub settings: Settings,
     /// A node's wall clock time when it starts.
     pub boot_ms: u64,
+    /// Whether the nodes' heartbeats, which carry their clocks, are lost.
+    pub loses_heartbeats: bool,
     /// Raft messages sent so far.
     pub raft_messages: usize,
     /// The messages that failed validation, with their senders.
@@ -113,6 +115,7 @@ impl Trio {
             next_request: 1,
             settings,
             boot_ms: 0,
+            loses_heartbeats: false,
             raft_messages: 0,
             rejected: Vec::new(),
             prefetches: Vec::new(),
@@ -271,6 +274,7 @@ impl Trio {
     ) {
         let node = &mut self.nodes[number];
         match effect {
+            Effect::Send { message: PeerMessage::Heartbeat(_), .. } if self.loses_heartbeats => {}
             Effect::Send { to, message } => {
                 self.raft_messages += usize::from(matches!(message, PeerMessage::Raft { .. }));
                 let to = usize::try_from(to.as_u128() - 1).expect("a small number");
