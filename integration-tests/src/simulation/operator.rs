@@ -361,7 +361,10 @@ impl World {
         let open: Vec<NodeId> = lost.iter().copied().filter(|id| !removed(id)).collect();
         let evicted = view.evicted_members();
         let are_all_evicted = evicted.len() == view.ring.nodes().len();
-        if (evicted.len() > 1 || are_all_evicted) && open.iter().any(|id| evicted.contains(id)) {
+        let has_evicted_node = open.iter().any(|id| evicted.contains(id));
+        let is_ring_lost =
+            self.is_healing && view.ring.nodes().iter().all(|node| open.contains(&node.id));
+        if ((evicted.len() > 1 || are_all_evicted) && has_evicted_node) || is_ring_lost {
             // Remove the evicted nodes together. If that would empty the ring, all other nodes
             // join. A recovery does not evict lost nodes that no majority needs, and the operator
             // overlooks them until the faults are healed.
