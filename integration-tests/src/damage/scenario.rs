@@ -129,7 +129,18 @@ impl Setup {
 
         self.write(workload, logged_percent).await?;
         self.copy_directories("after the restart")?;
+        if self.trial.file == FileKind::Peers {
+            self.restart_peer().await?;
+        }
         self.write(workload, logged_percent).await
+    }
+
+    /// Only a peer's start changes a victim's `PEERS`.
+    async fn restart_peer(&self) -> anyhow::Result<()> {
+        let peer = (0..).find(|node| !self.victims.contains(node)).context("there is no peer")?;
+        self.terminate(&[peer]).await?;
+        self.cluster.node(peer).start()?;
+        self.cluster.wait_ready().await
     }
 
     /// Stops the victims, and damages their files. Leaves the stopped nodes down.
