@@ -28,6 +28,7 @@ mod tests {
     use kvcore::routing::shared;
     use kvcore::transaction::runtime::{Observation, Runtime};
     use kvcore::{Faults, Level};
+    use tokio::sync::Notify;
     use tokio::time::{sleep, timeout};
 
     use super::*;
@@ -78,6 +79,26 @@ mod tests {
         join_all((0..16).map(call)).await;
         assert!(sent.load(Ordering::SeqCst) < 16 * 200 / 4, "few were shared: {sent:?}");
         assert!(coalesced.0.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_caller_does_not_join_a_call_that_has_been_sent() {
+        let coalesced = Coalesced::default();
+        let mut hung = Box::pin(shared::call(&Tokio, &coalesced, &1, std::future::pending()));
+        assert_eq!(hung.as_mut().now_or_never(), None::<&str>);
+
+        let (sent, responded) = (Notify::new(), Notify::new());
+        let earlier = shared::call(&Tokio, &coalesced, &1, async {
+            sent.notify_one();
+            responded.notified().await;
+            "old"
+        });
+        let later = async {
+            sent.notified().await;
+            responded.notify_one();
+            shared::call(&Tokio, &coalesced, &1, async { "new" }).await
+        };
+        assert_eq!(tokio::join!(earlier, later), ("old", "new"));
     }
 
     #[tokio::test]
