@@ -33,7 +33,9 @@ mod tests {
     #[test]
     fn the_pure_crates_depend_on_no_runtime_or_database() {
         let impure = ["tokio", "rocksdb", "axum", "reqwest", "hyper", "rustix", "socket2"];
-        for name in ["placement", "migration", "kvcore", "kvredis", "backup-format", "webui"] {
+        for name in
+            ["placement", "migration", "kvcore", "kvadmin", "kvredis", "backup-format", "webui"]
+        {
             let manifest = manifest(name);
             let dependencies = manifest.split("[dev-dependencies]").next().unwrap();
             for line in dependencies.lines() {
@@ -98,6 +100,7 @@ mod tests {
             ("migration", &["placement"]),
             ("kvcore", &["placement", "migration"]),
             ("kvredis", &["placement", "kvcore"]),
+            ("kvadmin", &["placement", "migration", "kvcore", "kvapi"]),
             ("kvlua", &["kvredis"]),
             ("retry", &[]),
             ("kvapi", &["placement", "retry"]),
@@ -111,6 +114,7 @@ mod tests {
                     "placement",
                     "migration",
                     "kvcore",
+                    "kvadmin",
                     "kvredis",
                     "kvlua",
                     "kvapi",
@@ -146,6 +150,19 @@ mod tests {
                 "bench",
                 &["backup-format", "kvapi", "loadgen", "placement", "studies", "test-faults"],
             ),
+            (
+                "integration-tests",
+                &[
+                    "placement",
+                    "migration",
+                    "kvcore",
+                    "kvadmin",
+                    "kvapi",
+                    "loadgen",
+                    "storage",
+                    "test-faults",
+                ],
+            ),
             ("test-faults", &[]),
             ("allocator", &[]),
             ("machine", &[]),
@@ -168,8 +185,8 @@ mod tests {
     #[test]
     fn dirs_of_a_crate_depend_on_each_other_in_one_direction() {
         for name in [
-            "kvcore", "kvredis", "kvlua", "storage", "kvnode", "backup", "loadgen", "studies",
-            "kvctl",
+            "kvcore", "kvadmin", "kvredis", "kvlua", "storage", "kvnode", "backup", "loadgen",
+            "studies", "kvctl",
         ] {
             let source = crate_dir(name).join("src");
             let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -241,7 +258,7 @@ mod tests {
                 .collect()
         };
         let mut existing = BTreeSet::new();
-        for dir in ["kvnode/src", "crates/storage/src"] {
+        for dir in ["kvnode/src", "crates/kvadmin/src", "crates/storage/src"] {
             visit(&root().join(dir), &["rs"], &mut |_, text| existing.extend(names(text)));
         }
         let mut named = BTreeSet::new();

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use kvadmin::hot_keys::HottestKeys;
+use kvadmin::view::View;
 use kvapi::NodeInfo;
 use kvapi::cuts::CutRequest;
 use kvapi::scan::ScanOrder;
@@ -33,7 +35,6 @@ use kvredis::transaction::{Scope, Transaction, Verdict};
 use placement::{Epoch, NodeId, NodeName, PartitionId};
 use thiserror::Error;
 
-use crate::observability::hot_keys::HottestKeys;
 use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
@@ -46,7 +47,7 @@ use crate::rpc::error::RequestError;
 use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::rpc::transactions::CutRetention;
-use crate::view::{View, ViewHandle};
+use crate::view::ViewHandle;
 use crate::watch::{Position, Subscription, WatchError, WatchHandle};
 
 /// An error of a leadership transfer.

@@ -8,98 +8,31 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-use kvcore::cluster::{ClusterState, NodeRecord};
+use kvadmin::view::{Clock, View};
+use kvcore::cluster::ClusterState;
 use kvcore::{ClusterClock, GroupId, Revision, Time, settings};
-use migration::{Estimate, Meter, Move, Plan};
+use migration::Move;
 use parking_lot::Mutex;
-use placement::{Epoch, NodeId, NodeName, PartitionId, Ring};
+use placement::{Epoch, NodeId};
 use tokio::sync::watch;
 
 use crate::runtime::clock;
 
-/// A verified cluster state, with its ring prepared for lookups.
-#[derive(Debug)]
-pub struct View {
-    pub state: Arc<ClusterState>,
-    pub ring: Arc<Ring>,
-    /// Progress meters of the unfinished plans, carried over from earlier views.
-    meters: Vec<Meter>,
+/// The node's monotonic clock, and the cluster's wall time.
+#[derive(Debug, Default)]
+pub struct NodeClock {
     /// `None` outside a running node.
-    clock: Option<Arc<ClusterClock>>,
+    cluster: Option<Arc<ClusterClock>>,
 }
 
-impl AsRef<ClusterState> for View {
-    fn as_ref(&self) -> &ClusterState {
-        &self.state
-    }
-}
-
-impl View {
-    /// Builds the view of a state that the core has verified.
-    #[must_use]
-    pub fn new(state: Arc<ClusterState>) -> Self {
-        let ring = Arc::new(Ring::new(Arc::new(state.ring.clone())));
-        Self { meters: measure(&[], &state), state, ring, clock: None }
+impl Clock for NodeClock {
+    fn monotonic_ms(&self) -> u64 {
+        clock::now().as_nanos() / 1_000_000
     }
 
-    /// Builds the next view. Reuses the ring if it is unchanged, which is the common case.
-    fn successor(&self, state: Arc<ClusterState>) -> Self {
-        let ring = match state.ring.checksum() == self.state.ring.checksum() {
-            true => Arc::clone(&self.ring),
-            false => Arc::new(Ring::new(Arc::new(state.ring.clone()))),
-        };
-        Self { meters: measure(&self.meters, &state), state, ring, clock: self.clock.clone() }
+    fn wall_ms(&self) -> u64 {
+        self.cluster.as_ref().map_or_else(clock::wall_ms, |cluster| cluster.unix_ms(clock::now()))
     }
-
-    /// Returns the cluster's wall time, in Unix milliseconds. The times in a view must be compared with
-    /// this, because the local clock may be wrong.
-    #[must_use]
-    pub fn wall_ms(&self) -> u64 {
-        self.clock.as_ref().map_or_else(clock::wall_ms, |it| it.unix_ms(clock::now()))
-    }
-
-    /// Returns a plan's current rate and remaining time.
-    #[must_use]
-    pub fn estimate(&self, plan: &Plan) -> Estimate {
-        let meter = self.meters.iter().find(|meter| meter.plan() == plan.id);
-        meter.map(|meter| meter.estimate(now_ms())).unwrap_or_default()
-    }
-
-    #[must_use]
-    pub fn epoch(&self) -> Epoch {
-        self.ring.epoch()
-    }
-
-    /// Returns a node's record in the node directory.
-    #[must_use]
-    pub fn node(&self, node: NodeId) -> Option<&NodeRecord> {
-        self.state.nodes.get(&node)
-    }
-
-    #[must_use]
-    pub fn name_of(&self, node: NodeId) -> Option<&NodeName> {
-        self.node(node).map(|record| &record.registration.name)
-    }
-
-    /// Returns a partition's owners, primary first.
-    pub fn owners(&self, partition: PartitionId) -> impl ExactSizeIterator<Item = NodeId> + '_ {
-        self.ring.owner_ids(partition)
-    }
-}
-
-fn measure(meters: &[Meter], state: &ClusterState) -> Vec<Meter> {
-    let measure = |plan: &Plan| {
-        let throttle = state.settings.transfer_rate(&plan.changes);
-        match meters.iter().find(|meter| meter.plan() == plan.id) {
-            Some(meter) => meter.observe(plan, throttle, now_ms()),
-            None => Meter::new(plan, throttle, now_ms()),
-        }
-    };
-    state.plans.iter().filter(|plan| !plan.is_over()).map(measure).collect()
-}
-
-fn now_ms() -> u64 {
-    clock::now().as_nanos() / 1_000_000
 }
 
 /// A shared handle to the current view. Cheap to clone.
@@ -118,7 +51,7 @@ struct Shared {
     /// 0 means the default election timeout.
     election_timeout_ms: AtomicU64,
     changes: watch::Sender<Revision>,
-    clock: Option<Arc<ClusterClock>>,
+    clock: Arc<NodeClock>,
 }
 
 impl Default for ViewHandle {
@@ -143,7 +76,7 @@ impl ViewHandle {
             requested_at: Mutex::new(None),
             election_timeout_ms: AtomicU64::new(0),
             changes: watch::Sender::new(Revision(0)),
-            clock,
+            clock: Arc::new(NodeClock { cluster: clock }),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -264,7 +197,7 @@ impl ViewHandle {
         self.shared.election_timeout_ms.store(millis.unwrap_or(0), Ordering::Relaxed);
         let view = match self.load() {
             Some(current) => current.successor(state),
-            None => View { clock: self.shared.clock.clone(), ..View::new(state) },
+            None => View::new(state, self.shared.clock.clone()),
         };
         let epoch = view.epoch();
         self.shared.current.store(Some(Arc::new(view)));

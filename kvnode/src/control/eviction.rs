@@ -8,6 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvadmin::status::advice::{IGNORE_DISK_SPACE, disk_space_advice};
+use kvadmin::status::draft::{DraftRejection, RepairRejection, prepare_repair};
+use kvadmin::status::millis;
+use kvadmin::status::plans::{name_of, with_names};
+use kvadmin::status::sizes::Shortage;
+use kvadmin::status::words::all_of;
+use kvadmin::view::View;
 use kvapi::alarms::AlarmKind;
 use kvcore::GroupId;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection};
@@ -20,14 +27,8 @@ use crate::observability::alarms::Alarms;
 use crate::observability::journal::{Journal, Kind};
 use crate::router::Router;
 use crate::runtime::clock;
-use crate::status::advice::{IGNORE_DISK_SPACE, disk_space_advice};
-use crate::status::draft::{DraftRejection, RepairRejection, prepare_repair};
-use crate::status::millis;
 use crate::status::node_report::Reporter;
-use crate::status::plans::{name_of, with_names};
-use crate::status::sizes::Shortage;
-use crate::status::words::all_of;
-use crate::view::{View, ViewHandle};
+use crate::view::ViewHandle;
 
 /// Timeout for node reports, and for group 0's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

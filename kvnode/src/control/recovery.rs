@@ -6,6 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join;
+use kvadmin::commands::CommandRejection;
+use kvadmin::status::plans::{name_of, plain_name};
+use kvadmin::view::View;
 use kvcore::Level;
 use kvcore::cluster::{ClusterRejection, Continuation, RecoveryId, RecoveryProposal};
 use kvcore::decisions::recovery::{Findings, findings, witness};
@@ -16,8 +19,6 @@ use tokio::time::sleep;
 use super::commands::{CommandError, newest_view, submit, wait_until_visible};
 use crate::control::survey;
 use crate::service::AdminService;
-use crate::status::plans::{name_of, plain_name};
-use crate::view::View;
 
 /// Pause before a recovery is retried, while failure detection catches up.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -43,10 +44,11 @@ pub async fn find(
         // Its replicas may have newer writes than its report shows.
         let blocked = reports.iter().find(|(_, it)| it.stall() == Some(Stall::Core));
         if let Some((node, _)) = blocked.filter(|_| !found.lost_nodes.is_empty()) {
-            return Err(CommandError::Stale(format!(
+            return Err(CommandRejection::Stale(format!(
                 "{} is stalled, and must be restarted or stopped",
                 name(*node)
-            )));
+            ))
+            .into());
         }
 
         let reached = |node: &NodeId| match at_seeds.contains(node) {
@@ -59,7 +61,7 @@ pub async fn find(
         };
 
         if Instant::now() + RETRY_PAUSE + survey::TIMEOUT >= deadline {
-            return Err(CommandError::StillReached { node, witness });
+            return Err(CommandRejection::StillReached { node, witness }.into());
         }
         // The node may have died just now.
         sleep(RETRY_PAUSE).await;
@@ -94,14 +96,16 @@ pub async fn recover(
 
     let missing = lost_names(&view, &found);
     if missing != lost_nodes.iter().map(ToString::to_string).collect() {
-        return Err(CommandError::LostNodesChanged { lost: missing.into_iter().collect() });
+        return Err(
+            CommandRejection::LostNodesChanged { lost: missing.into_iter().collect() }.into()
+        );
     }
 
     if let Some(partition) = restart_empty.iter().find(|it| found.partitions.get(it) != Some(&None))
     {
         let reason =
             format!("partition {partition} is not a lost partition, so it is not restarted empty");
-        return Err(CommandError::Malformed { reason });
+        return Err(CommandRejection::Malformed { reason }.into());
     }
 
     if !restart_empty.is_empty() && view.state.level < Level::RECOVERY_HISTORY {
@@ -163,11 +167,11 @@ async fn continue_from(
 
         let rejection = match submit(service, recovery.into_command(level), deadline).await {
             // Group 0's leader has not detected yet which nodes are up and which are down.
-            Err(CommandError::Cluster(
+            Err(CommandError::Rejected(CommandRejection::Cluster(
                 rejection @ (ClusterRejection::NotDown { .. }
                 | ClusterRejection::StillNeeded { .. }
                 | ClusterRejection::NoSuchReplica { .. }),
-            )) if Instant::now() + RETRY_PAUSE < deadline => rejection,
+            ))) if Instant::now() + RETRY_PAUSE < deadline => rejection,
             Err(error) => return Err(error),
             Ok(_) => {
                 wait_until_visible(service, |state| state.recoveries.len() > before).await;
@@ -184,10 +188,11 @@ async fn continue_from(
         }
 
         if now.len() != wanted.len() {
-            return Err(CommandError::Malformed {
+            return Err(CommandRejection::Malformed {
                 reason: "nodes came or went during the recovery: run `kvctl recover` again"
                     .to_owned(),
-            });
+            }
+            .into());
         }
         wanted = now;
     }
@@ -195,8 +200,10 @@ async fn continue_from(
 
 #[cfg(test)]
 mod tests {
+    use kvadmin::test_cluster::{first_view, name, reports};
+
     use super::*;
-    use crate::http::tests::fake::{FakeNode, first_view, name, reports};
+    use crate::http::tests::fake::FakeNode;
 
     #[tokio::test]
     async fn a_node_that_a_peer_still_reaches_is_not_evicted() {
@@ -216,7 +223,10 @@ mod tests {
         let Err(error) = find(&service, Instant::now()).await else {
             panic!("n3 was proposed for eviction")
         };
-        assert!(matches!(error, CommandError::StillReached { .. }), "{error}");
+        assert!(
+            matches!(error, CommandError::Rejected(CommandRejection::StillReached { .. })),
+            "{error}"
+        );
     }
 
     #[tokio::test]

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvadmin::view::View;
 use kvapi::alarms::AlarmKind;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection};
 use kvcore::{Level, Rejection};
@@ -20,7 +21,6 @@ use crate::observability::log_once::LogOnce;
 use crate::router::Router;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::transport::{AddressCallError, Peers};
-use crate::view::View;
 
 /// Timeout for one registration attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);

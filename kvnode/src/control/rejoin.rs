@@ -4,6 +4,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvadmin::status::draft::{prepare, prepare_repair};
+use kvadmin::status::plans::with_names;
+use kvadmin::view::View;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, PlanProposal};
 use kvcore::decisions::rejoin::{self, DiscardObstacle, RejoinStep};
 use kvcore::report::Reports;
@@ -14,10 +17,8 @@ use tokio::time::{sleep, timeout};
 use crate::observability::log_once::LogOnce;
 use crate::router::Router;
 use crate::runtime::clock;
-use crate::status::draft::{prepare, prepare_repair};
 use crate::status::node_report::Reporter;
-use crate::status::plans::with_names;
-use crate::view::{View, ViewHandle};
+use crate::view::ViewHandle;
 
 /// Timeout for node reports, and for group 0's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

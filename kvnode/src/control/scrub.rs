@@ -6,6 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvadmin::commands::CommandRejection;
+use kvadmin::commands::staging::resolve_name;
+use kvadmin::status::plans::name_of;
+use kvadmin::status::words::all_of;
+use kvadmin::view::View;
 use kvapi::scrub::{PartitionDifference, ScrubStatus};
 use kvcore::cluster::ClusterCommand;
 use kvcore::decisions::survey::Survey;
@@ -16,9 +21,6 @@ use placement::{NodeId, NodeName, PartitionId};
 use super::commands::{CommandError, newest_view, submit, wait_until_visible};
 use crate::control::survey;
 use crate::service::AdminService;
-use crate::status::plans::name_of;
-use crate::status::words::all_of;
-use crate::view::View;
 
 /// The placeholder for the differing range of a replica that was set aside.
 const SET_ASIDE: &str = "the last row has another history";
@@ -50,7 +52,7 @@ pub async fn start(
 /// the affected partitions.
 ///
 /// # Errors
-/// [`CommandError::Malformed`] if the nodes have no divergent replica, or if no other replica would
+/// [`CommandRejection::Malformed`] if the nodes have no divergent replica, or if no other replica would
 /// be left.
 pub async fn repair(
     service: &dyn AdminService,
@@ -58,12 +60,8 @@ pub async fn repair(
     deadline: Instant,
 ) -> Result<Vec<PartitionId>, CommandError> {
     let (view, reports) = view_and_reports(service, deadline).await?;
-    let known = |name: &NodeName| {
-        let record = view.state.node_named(name);
-        let id = record.map(|record| record.registration.id);
-        id.ok_or_else(|| CommandError::NoSuchNode { name: name.clone() })
-    };
-    let wrong = names.iter().map(known).collect::<Result<BTreeSet<NodeId>, _>>()?;
+    let wrong = names.iter().map(|name| resolve_name(&view, name));
+    let wrong = wrong.collect::<Result<BTreeSet<NodeId>, _>>()?;
     let wanted = replicas_to_replace(&view, &reports, &wrong)?;
     for (node, partitions) in &wanted {
         service.replace_data(*node, partitions.clone(), deadline).await?;
@@ -143,7 +141,7 @@ fn replicas_to_replace(
     reports: &Reports,
     wrong: &BTreeSet<NodeId>,
 ) -> Result<BTreeMap<NodeId, Vec<PartitionId>>, CommandError> {
-    let malformed = |reason| Err(CommandError::Malformed { reason });
+    let malformed = |reason| Err(CommandRejection::Malformed { reason }.into());
 
     let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
     for (partition, Difference { matching, range }) in differences(reports) {
@@ -183,8 +181,9 @@ fn replicas_to_replace(
 
 #[cfg(test)]
 mod tests {
+    use kvadmin::test_cluster::{first_view, reports};
+
     use super::*;
-    use crate::http::tests::fake::{first_view, reports};
 
     #[test]
     fn all_replicas_but_the_last_can_be_replaced() {
@@ -199,6 +198,9 @@ mod tests {
         let most = replicas_to_replace(&view, &reports, &[one, two].into()).unwrap();
         assert!(most.into_keys().eq([one, two]));
         let all = replicas_to_replace(&view, &reports, &[one, two, three].into());
-        assert!(matches!(all, Err(CommandError::Malformed { .. })), "{all:?}");
+        assert!(
+            matches!(all, Err(CommandError::Rejected(CommandRejection::Malformed { .. }))),
+            "{all:?}"
+        );
     }
 }

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use kvadmin::commands::CommandRejection;
+use kvadmin::status::plans::name_of;
+use kvadmin::status::words::all_of;
 use kvapi::scrub::{UnreadableData, UnreadablePartition};
 use kvcore::cluster::{RecoveryId, RecoveryProposal};
 use kvcore::decisions::unreadable::{AbsentHolders, absent_holders, stuck_partitions};
@@ -13,8 +16,6 @@ use placement::PartitionId;
 use super::commands::{CommandError, newest_view, submit};
 use super::survey;
 use crate::service::AdminService;
-use crate::status::plans::name_of;
-use crate::status::words::all_of;
 
 /// Returns the unreadable ranges of all partitions.
 ///
@@ -37,7 +38,7 @@ pub async fn list(
 /// replica checks again that no other replica could still supply them.
 ///
 /// # Errors
-/// [`CommandError::Malformed`] if the partition has no such range, or a node with a replica is down.
+/// [`CommandRejection::Malformed`] if the partition has no such range, or a node with a replica is down.
 pub async fn discard(
     service: &dyn AdminService,
     partition: PartitionId,
@@ -47,7 +48,7 @@ pub async fn discard(
     let reports = survey::reports(service, deadline).await;
     let Some((node, raft)) = stuck_partitions(&reports).remove(&partition) else {
         let reason = format!("partition {partition} has no keys that are known to be unreadable");
-        return Err(CommandError::Malformed { reason });
+        return Err(CommandRejection::Malformed { reason }.into());
     };
 
     let AbsentHolders { awaited, lost } = absent_holders(&view.state, &reports, (partition, raft));
@@ -57,7 +58,7 @@ pub async fn discard(
             "{names} may still have the unreadable keys of partition {partition}: restart or replace \
              {names} first"
         );
-        return Err(CommandError::Malformed { reason });
+        return Err(CommandRejection::Malformed { reason }.into());
     }
 
     // A node that returned with the rows would differ from the others.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use kvadmin::view::View;
 use kvapi::ProblemCode;
 use kvapi::token::Token;
 use kvcore::cluster::{AccessToken, AccessTokenId};
@@ -9,7 +10,6 @@ use kvcore::cluster::{AccessToken, AccessTokenId};
 use super::rejection::{ApiError, reject};
 use super::state::Frontend;
 use crate::tls::Credentials;
-use crate::view::View;
 
 /// The identity of a request's sender.
 #[derive(Clone, Debug, Default)]

@@ -3,6 +3,9 @@
 use std::ops::Deref;
 
 use http::StatusCode;
+use kvadmin::status;
+use kvadmin::status::plans;
+use kvadmin::view::View;
 use kvapi::problem::{Outcome, Retry};
 use kvapi::{Problem, ProblemCode};
 use kvcore::Overload;
@@ -10,9 +13,6 @@ use metrics::{Counter, counter};
 
 use super::reading::BodyError;
 use crate::rpc::error::RequestError;
-use crate::status;
-use crate::status::plans;
-use crate::view::View;
 
 /// Limit on any rejection's detail, which may quote the request. It fits a list of many nodes.
 const DETAIL_BYTES_MAX: usize = 8 << 10;

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvadmin::view::View;
 use kvapi::alarms::AlarmKind;
 use kvcore::cluster::RecoveryInfo;
 use kvcore::identity::{
@@ -25,7 +26,7 @@ pub use super::fenced::{Fenced, describe_recovery};
 
 use super::returns::Returns;
 use crate::observability::alarms::Alarms;
-use crate::view::{View, ViewHandle};
+use crate::view::ViewHandle;
 
 /// How long a dial that timed out counts as a failed probe. This lasts until the next dial has
 /// ended.

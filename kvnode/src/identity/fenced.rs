@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use kvadmin::status::words::format_partitions;
 use kvapi::alarms::AlarmKind;
 use kvapi::moment::utc;
 use kvcore::cluster::RecoveryInfo;
@@ -11,7 +12,6 @@ use placement::PartitionId;
 use serde::{Deserialize, Serialize};
 use storage::SidecarFile;
 
-use crate::observability::alarms::format_partitions;
 use crate::view::ViewHandle;
 
 /// The contents of the file `FENCED`.

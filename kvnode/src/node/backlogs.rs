@@ -1,11 +1,12 @@
 //! Reports the clean-up that remains in the partitions that this node leads.
 
+use kvadmin::status::words::format_partitions;
 use kvapi::alarms::AlarmKind;
 use kvcore::group::{GroupSummary, Role};
 use metrics::gauge;
 use placement::PartitionId;
 
-use crate::observability::alarms::{Alarms, format_partitions};
+use crate::observability::alarms::Alarms;
 
 /// The idempotency usage that raises the alarm, and the usage below which it is cleared. A partition
 /// at its limit hovers just below it.

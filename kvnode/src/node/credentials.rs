@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvadmin::status::millis;
+use kvadmin::view::View;
 use kvapi::alarms::AlarmKind;
 use kvapi::moment::utc;
 use kvapi::words::span;
@@ -14,9 +16,8 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use super::Node;
 use crate::observability::alarms::Alarms;
 use crate::router::Router;
-use crate::status::millis;
 use crate::tls::Credentials;
-use crate::view::{View, ViewHandle};
+use crate::view::ViewHandle;
 
 /// Interval for checking the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvadmin::status::{outpaced, stalls};
 use kvapi::alarms::AlarmKind;
 use kvcore::Event;
 use kvcore::flow::Pressure;
@@ -27,7 +28,6 @@ use crate::runtime::clock::next_second;
 use crate::runtime::memory::{Memory, Purpose};
 use crate::snapshot::SnapshotSource;
 use crate::status::node_report::{Reporter, ReporterParts};
-use crate::status::{outpaced, stalls};
 use crate::view::ViewHandle;
 
 /// Interval for checking the store and the replicas.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use kvadmin::view::View;
 use kvcore::Level;
 use parking_lot::Mutex;
 use placement::NodeId;
@@ -21,7 +22,6 @@ use crate::observability::journal::{Cursor, Entry, Journal, JournalPage, Kind, L
 use crate::observability::log_once::LogOnce;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::transport::Peers;
-use crate::view::View;
 
 const HUBS: usize = 3;
 /// A node with nothing to report fetches the events of other nodes this often.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use futures_util::future::join_all;
+use kvadmin::hot_keys::HottestKeys;
 use kvcore::Event;
 use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
@@ -11,7 +12,6 @@ use kvcore::{Level, Rejection};
 use placement::{NodeId, PartitionId};
 
 use super::Node;
-use crate::observability::hot_keys::HottestKeys;
 use crate::observability::traffic::RecentTraffic;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};

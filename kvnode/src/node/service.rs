@@ -6,6 +6,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use kvadmin::hot_keys::HottestKeys;
+use kvadmin::status::nodes as describe;
+use kvadmin::status::nodes::ReportingNode;
+use kvadmin::view::View;
 use kvapi::admin::{NodeInfo, NodeStage};
 use kvapi::alarms::AlarmKind;
 use kvapi::cuts::CutRequest;
@@ -29,7 +33,6 @@ use super::Node;
 use crate::control::registration::RegistrationState;
 use crate::node;
 use crate::observability::clients::trace::{Phase, Timer};
-use crate::observability::hot_keys::HottestKeys;
 use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
@@ -43,9 +46,7 @@ use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::rpc::transactions::CutRetention;
 use crate::service::{AdminService, KeyService, SeedErrors, TransferError};
-use crate::status::nodes as describe;
-use crate::status::nodes::ReportingNode;
-use crate::view::{View, ViewHandle};
+use crate::view::ViewHandle;
 use crate::watch::{Position, Subscription, WatchError, WatchHandle};
 
 /// Timeout for fetching the newest view from group 0's leader. It is short because an operator is

@@ -143,15 +143,6 @@ fn kind_of(alarm: &Alarm) -> AlarmKind {
     }
 }
 
-/// Formats a list of partition numbers, truncated if it is long.
-pub fn format_partitions(partitions: &[placement::PartitionId]) -> String {
-    const NAMED_MAX: usize = 16;
-    let noun = if partitions.len() == 1 { "partition" } else { "partitions" };
-    let named: Vec<String> = partitions.iter().take(NAMED_MAX).map(ToString::to_string).collect();
-    let more = if partitions.len() > NAMED_MAX { ", ..." } else { "" };
-    format!("{noun} {}{more}", named.join(", "))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -277,14 +277,14 @@ pub async fn read_within<T, F: Future<Output = Result<T, Reply>>>(
 mod tests {
     use std::sync::Arc;
 
+    use kvadmin::test_cluster::{first_view, view_of};
     use kvcore::cluster::{AccessToken, AccessTokenId, Scopes};
     use tokio::sync::watch;
 
     use super::*;
     use crate::frontend::limits::ClientLimits;
-    use crate::http::tests::fake::{FakeNode, first_view};
+    use crate::http::tests::fake::FakeNode;
     use crate::observability::metrics::Metrics;
-    use crate::view::View;
 
     #[tokio::test]
     async fn mset_requires_write_access_to_every_key() {
@@ -293,7 +293,7 @@ mod tests {
             AccessToken { name: "a".to_owned(), hash: [0; 32], scopes, expires_at_ms: None };
         let mut state = (*first_view().state).clone();
         state.access_tokens.by_id.insert(AccessTokenId(1), token);
-        let caller = Caller::TokenHolder(Arc::new(View::new(Arc::new(state))), AccessTokenId(1));
+        let caller = Caller::TokenHolder(Arc::new(view_of(state)), AccessTokenId(1));
         let (_stop, stopping) = watch::channel(false);
         let fake = Arc::new(FakeNode::bootstrapped());
         let metrics = Arc::new(Metrics::new());

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt};
+use kvadmin::status::words::format_partitions;
 use kvapi::alarms::AlarmKind;
 use kvcore::Rejection;
 use kvcore::partition::transaction::Lock;
@@ -22,7 +23,7 @@ use tokio::task::JoinSet;
 use super::Router;
 use super::request::Request;
 use crate::core_handle::recoveries::Recovery;
-use crate::observability::alarms::{Alarms, format_partitions};
+use crate::observability::alarms::Alarms;
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};

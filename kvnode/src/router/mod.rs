@@ -39,6 +39,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
+use kvadmin::view::View;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::readiness::{self, LocalGroup};
 use kvcore::health::Sickness;
@@ -58,7 +59,6 @@ use crate::replica::store::{LocalStore, WriteResponse};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 use crate::transport::Peers;
-use crate::view::View;
 use coalesce::Coalesced;
 use coordinator::Coordination;
 pub(crate) use coordinator::transactions_total;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use kvadmin::view::View;
 use kvcore::partition::Command;
 use kvcore::routing::{
     self, Attempt, AttemptResult, LARGE_REQUEST_BYTES, Network, Policy, RouteError,
@@ -20,7 +21,6 @@ use crate::observability::clients::trace::{Phase, Timer};
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::PeerRequest;
 use crate::runtime::memory::Permit;
-use crate::view::View;
 
 pub(super) const BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
 

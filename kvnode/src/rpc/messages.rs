@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kvadmin::hot_keys::HottestKeys;
 use kvapi::Consistency;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterState, Registration};
 use kvcore::identity::Fence;
@@ -33,7 +34,6 @@ use super::excerpt::{Excerpt, Wanted};
 use super::lock_queue::{LockWait, Turn};
 use super::timings::WriteTimings;
 use super::transactions::{CutRetention, TransactionStatus};
-use crate::observability::hot_keys::HottestKeys;
 use crate::observability::journal::{Cursor, Entry, JournalPage};
 use crate::observability::traffic::{History, StepNumber};
 use crate::rate_limits::RatesByPrefix;

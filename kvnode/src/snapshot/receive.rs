@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
+use kvadmin::view::View;
 use kvcore::cluster::{Health, TransferLimits};
 use kvcore::message::TransferFailure;
 use kvcore::rebuild::Task;
@@ -41,7 +42,7 @@ use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::memory::Pool;
 use crate::runtime::threads::{Stopping, Threads};
 use crate::transport::{CallError, NotSent, Peers};
-use crate::view::{View, ViewHandle};
+use crate::view::ViewHandle;
 
 /// The most chunk requests in flight, if the memory allows.
 const WINDOW: usize = 3;

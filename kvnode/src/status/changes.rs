@@ -14,6 +14,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvadmin::status::plans::with_names;
+use kvadmin::view::View;
 use kvcore::event::Alarm;
 use placement::NodeId;
 use storage::{DiskGuard, SyncWatch};
@@ -22,13 +24,12 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::node_report::Reporter;
-use super::plans::with_names;
 use crate::core_handle::CoreHandle;
 use crate::observability::alarms::Alarms;
 use crate::observability::journal::{Entry, Journal, Kind, Line};
 use crate::runtime::clock::next_second;
 use crate::transport::Peers;
-use crate::view::{View, ViewHandle};
+use crate::view::ViewHandle;
 use alarms::RaisedAlarms;
 use disk::Disk;
 use peers::Reachability;

@@ -5,6 +5,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kvadmin::hot_keys::HottestKeys;
+use kvadmin::status::downtime::eviction_time;
+use kvadmin::status::plans::stage;
+use kvadmin::status::warnings::token_expiries;
+use kvadmin::view::View;
 use kvapi::alarms::{AlarmKind, WarningKind};
 use kvapi::plans::MoveStage;
 use kvcore::cluster::Health;
@@ -13,13 +18,8 @@ use kvcore::report::{NodeReport, RaftRole, ReplicaReport, Reports};
 use migration::Plan;
 use placement::NodeId;
 
-use super::downtime::eviction_time;
-use super::plans::stage;
-use super::warnings::token_expiries;
-use crate::observability::hot_keys::HottestKeys;
 use crate::observability::metrics::gauge;
 use crate::runtime::clock;
-use crate::view::View;
 
 /// The cluster state is confirmed every two seconds. A view older than this means that group 0 is
 /// unreachable from this node, even if hung nodes still accept connections.
@@ -49,7 +49,7 @@ pub fn render(view: &View, here: NodeId, own: &Reports, view_age: Duration) -> S
         &mut text,
         "ringkv_partitions_read_only",
         help,
-        &one(super::read_only_partitions(view, own).count() as f64),
+        &one(kvadmin::status::read_only_partitions(view, own).count() as f64),
     );
     plans(&mut text, view);
     text
@@ -76,7 +76,7 @@ fn alarms(text: &mut String, view: &View, here: NodeId, report: &NodeReport) {
 }
 
 fn warnings(text: &mut String, view: &View, own: &Reports) {
-    let found = super::warnings::find(view, own, view.wall_ms());
+    let found = kvadmin::status::warnings::find(view, own, view.wall_ms());
     let count = |kind| found.iter().filter(|warning| warning.kind() == Some(kind)).count();
 
     let known_here = WarningKind::ALL.iter().filter(|kind| **kind != WarningKind::SettingsDiffer);

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
+use kvadmin::status::words::format_partitions;
+use kvadmin::view::View;
 use kvapi::alarms::AlarmKind;
 use kvcore::event::Alarm;
 use kvcore::group::{GroupSummary, Role};
@@ -25,12 +27,11 @@ use super::rates::{MINUTE, RECENT, RequestSamples};
 use crate::core_handle::CoreHandle;
 use crate::core_handle::groups::{GroupTable, Requests};
 use crate::identity::local::LocalNode;
-use crate::observability::alarms::{Alarms, format_partitions};
+use crate::observability::alarms::Alarms;
 use crate::observability::rejections;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::clock;
 use crate::transport::Peers;
-use crate::view::View;
 
 const SICK_DISK_WAIT: Duration = Duration::from_millis(100);
 

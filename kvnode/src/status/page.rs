@@ -4,6 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use kvadmin::hot_keys::{HottestKeys, Ranking, aggregate};
+use kvadmin::status::plans;
+use kvadmin::status::plans::name_of;
+use kvadmin::view::View;
 use kvapi::alarms::Severity;
 use kvapi::events::ClusterEvent;
 use kvapi::moment::utc;
@@ -18,13 +22,9 @@ use webui::{
     Partition, Plan, Preview, RequestStats, Stage, Staged, Step, Traffic, Wait,
 };
 
-use super::plans;
-use super::plans::name_of;
-use crate::observability::hot_keys::{HottestKeys, Ranking, aggregate};
 use crate::observability::metrics::{Latencies, Totals};
 use crate::observability::traffic;
 use crate::observability::traffic::RecentTraffic;
-use crate::view::View;
 
 /// Number of hot keys shown per ranking.
 const HOT_KEYS_MAX: usize = 5;
@@ -56,8 +56,8 @@ impl PageInput<'_> {
     pub fn cluster(self) -> Cluster {
         let status = self.status;
         let plan = self.plan();
-        let usage = super::usage(self.view, self.reports);
-        let warnings = super::warnings::find(self.view, self.reports, self.at_ms);
+        let usage = kvadmin::status::usage(self.view, self.reports);
+        let warnings = kvadmin::status::warnings::find(self.view, self.reports, self.at_ms);
         let alarm = |it: &kvapi::Alarm| Alarm { code: it.code.clone(), detail: it.detail.clone() };
 
         Cluster {
@@ -199,7 +199,7 @@ impl PageInput<'_> {
         Traffic {
             step_seconds: traffic::STEP.as_secs() as u32,
             steps: self.traffic.steps.iter().map(|it| it.as_ref().map(step)).collect(),
-            unresponsive: super::words::sorted(unresponsive),
+            unresponsive: kvadmin::status::words::sorted(unresponsive),
         }
     }
 }

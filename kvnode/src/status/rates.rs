@@ -61,7 +61,7 @@ impl RequestSamples {
         let mut all = Interval { length: Duration::ZERO, requests: ByPartition::new() };
         self.within(period).for_each(|interval| all.add(interval));
 
-        let millis = super::millis(all.length).max(1);
+        let millis = kvadmin::status::millis(all.length).max(1);
         for requests in all.requests.values_mut() {
             *requests =
                 combine(*requests, *requests, |count, _| count.saturating_mul(1_000_000) / millis);

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use kvadmin::view::View;
 use kvapi::stream::Stream;
 use kvcore::cluster::Health;
 use kvcore::report::{OTHER_NODE, RELEASE_TOO_OLD};
@@ -23,7 +24,6 @@ use super::halves::{descriptor_of, split};
 use super::socket;
 use crate::identity::admission::AdmissionPermit;
 use crate::identity::local::LocalNode;
-use crate::view::View;
 
 /// Timeout for the TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

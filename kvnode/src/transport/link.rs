@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvadmin::view::View;
 use metrics::counter;
 use placement::NodeId;
 use retry::Backoff;
@@ -16,7 +17,6 @@ use super::reachability::Reachability;
 use super::relay;
 use crate::identity::local::LocalNode;
 use crate::observability::log_once::LogOnce;
-use crate::view::View;
 
 /// The delays between connection attempts stay short, so that a restarted peer is found soon. An
 /// attempt costs only one refused connection.

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use futures_util::future::select_ok;
+use kvadmin::view::View;
 use kvcore::Level;
 use kvcore::cluster::{Health, NodeRecord};
 use metrics::counter;
@@ -25,7 +26,6 @@ use super::hello::{
 };
 use crate::identity::admission::AdmissionPermit;
 use crate::identity::local::LocalNode;
-use crate::view::View;
 
 /// The most connections that a node relays. If two of three zones of 40 nodes are partitioned from
 /// each other, each relay has 160.

@@ -5,6 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvadmin::commands::staging::to_stage;
+use kvadmin::commands::{CommandRejection, default_plan};
+use kvadmin::status::{self, draft::prepare};
+use kvadmin::view::View;
 use kvapi::plans::{ChangeRequest, PlanAction};
 use kvcore::cluster::{
     self, ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, Health, PlanProposal,
@@ -12,10 +16,6 @@ use kvcore::cluster::{
 };
 use kvcore::report::Reports;
 use kvcore::{GroupId, Revision};
-use kvnode::control::commands::{CommandError, default_plan, to_stage};
-use kvnode::http::server::problem::command_rejection;
-use kvnode::status::{self, draft::prepare};
-use kvnode::view::View;
 use placement::{NodeId, NodeName};
 
 use super::seeds::{run_all, seeds};
@@ -53,7 +53,7 @@ impl Trial {
     }
 
     fn view(&self) -> View {
-        View::new(Arc::new(self.state.clone()))
+        View::at(Arc::new(self.state.clone()), self.now_ms)
     }
 
     fn next_step(&self) -> Option<String> {
@@ -81,15 +81,12 @@ impl Trial {
         let of_plans = ["cancel", "rollback", "end-grace"].map(|it| format!("migrate {it}"));
         for mistake in mistakes.chain(of_plans) {
             let rejected = self.clone().run(&mistake).err();
-            advice.extend(
-                rejected
-                    .and_then(|error| command_rejection(&error, Some(&view)).into_problem().hint),
-            );
+            advice.extend(rejected.and_then(|error| error.problem(Some(&view)).hint));
         }
         advice
     }
 
-    fn execute(&mut self, command: ClusterCommand) -> Result<(), CommandError> {
+    fn execute(&mut self, command: ClusterCommand) -> Result<(), CommandRejection> {
         self.commands.push(command.clone());
         let revision = Revision(self.state.revision.get() + 1);
         match cluster::apply(&mut self.state, revision, command) {
@@ -99,10 +96,10 @@ impl Trial {
     }
 
     /// Executes a `kvctl` command, given its arguments.
-    fn run(&mut self, command: &str) -> Result<(), CommandError> {
+    fn run(&mut self, command: &str) -> Result<(), CommandRejection> {
         let words: Vec<&str> = command.split(' ').collect();
         let name = |text: &str| NodeName::parse(text).expect("advice names nodes");
-        let current = self.state.current_plan().map(|plan| plan.id).ok_or(CommandError::NoPlan);
+        let current = self.state.current_plan().map(|plan| plan.id).ok_or(CommandRejection::NoPlan);
         let at_ms = self.now_ms;
         let changes = match words[..] {
             ["status" | "scrub" | "recover", ..]
@@ -120,8 +117,8 @@ impl Trial {
                 return self.execute(ClusterCommand::Pause { plan: current?, paused: false });
             }
             ["migrate", "end-grace"] => {
-                let plan =
-                    default_plan(&self.view(), PlanAction::EndGrace).ok_or(CommandError::NoPlan)?;
+                let plan = default_plan(&self.view(), PlanAction::EndGrace)
+                    .ok_or(CommandRejection::NoPlan)?;
                 return self.execute(ClusterCommand::EndGrace { plan });
             }
             ["migrate", "rollback"] => {
@@ -175,7 +172,7 @@ impl Trial {
         if is_now { self.apply() } else { Ok(()) }
     }
 
-    fn apply(&mut self) -> Result<(), CommandError> {
+    fn apply(&mut self) -> Result<(), CommandRejection> {
         let plan = prepare(&self.view(), &self.state.draft, self.reports.clone())?.plan;
         self.execute(ClusterCommand::Apply(Box::new(PlanProposal::of(&plan, self.now_ms))))
     }
@@ -189,7 +186,7 @@ impl Trial {
     /// Runs the commands in a piece of advice in order. Alternatives are all tried, but only the
     /// first takes effect.
     fn follow(&mut self, advice: &str) -> Result<(), Violation> {
-        let rejected = |command: &str, error: CommandError| {
+        let rejected = |command: &str, error: CommandRejection| {
             Violation::new(
                 "advice",
                 format!("\"{advice}\": `kvctl {command}` is rejected: {error}"),

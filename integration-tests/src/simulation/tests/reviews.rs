@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvadmin::status::draft::{Draft, prepare};
+use kvadmin::status::{self, preview};
+use kvadmin::view::View;
 use kvapi::plans::PlanPreview;
 use kvcore::faults::Hold;
 use kvcore::partition::WriteOutcome;
 use kvcore::report::AlarmReport;
 use kvcore::{GroupId, Reply};
-use kvnode::status::draft::{Draft, prepare};
-use kvnode::status::{self, preview};
-use kvnode::view::View;
 use migration::Step;
 use placement::Change;
 
@@ -98,8 +98,12 @@ impl Scenario {
     }
 }
 
+fn view_of(cluster: &TestCluster) -> View {
+    View::at(cluster.cluster_state(), cluster.world.nodes[0].wall_ms(cluster.world.now))
+}
+
 fn review(cluster: &TestCluster, changes: &[Change]) -> PlanPreview {
-    let view = Arc::new(View::new(cluster.cluster_state()));
+    let view = Arc::new(view_of(cluster));
     let prepared = Some(prepare(&view, changes, cluster.world.reports()));
     let draft = preview::draft(&Draft { view, prepared });
     draft.preview.unwrap_or_else(|| panic!("{:?}", draft.refusal))
@@ -130,7 +134,7 @@ fn status_does_not_advise_replacing_a_dead_node_that_is_being_drained() {
     cluster.plan(&[Change::Drain(cluster.id(3))]);
     cluster.world.kill(3, FOREVER / 2);
     cluster.run(8 * SECONDS);
-    let view = View::new(cluster.cluster_state());
+    let view = view_of(&cluster);
     let hint = status::status(&view, Duration::ZERO, &cluster.world.reports(), false)
         .hint
         .unwrap_or_default();
@@ -157,7 +161,7 @@ fn status_lists_an_alarm_once_if_all_nodes_raise_it() {
             .push(AlarmReport { code: "leader-churn".to_owned(), detail: "churn".to_owned() });
     }
 
-    let view = View::new(cluster.cluster_state());
+    let view = view_of(&cluster);
     let alarms = status::status(&view, Duration::ZERO, &reports, false).alarms;
     assert_eq!(alarms.len(), 1, "{alarms:?}");
 }

@@ -3,20 +3,22 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use kvadmin::commands::CommandRejection;
+use kvadmin::commands::staging::{add_pending_evictions, resolve_changes};
+use kvadmin::status::draft::{Basis, DiskRule, Prepared};
+use kvadmin::view::View;
 use kvapi::plans::StartPlanRequest;
 use kvcore::Level;
 use kvcore::cluster::{ClusterCommand, ClusterRejection, PlanProposal};
 use migration::PlanId;
 use placement::{Change, NodeName, ReplicationFactor, Weight};
 
-use super::draft::{add_pending_evictions, prepared_with, resolve_changes};
+use super::draft::prepared_with;
 use super::membership::{confirmed_view, current_view, submit, wait_until_visible};
 use super::{CommandError, propose};
 use crate::control::survey;
 use crate::runtime::clock;
 use crate::service::AdminService;
-use crate::status::draft::{Basis, DiskRule, Prepared};
-use crate::view::View;
 
 /// A plan that was started, or only checked.
 pub struct Started {
@@ -56,7 +58,7 @@ pub async fn start(
 }
 
 fn changes_of(view: &View, request: &StartPlanRequest) -> Result<Vec<Change>, CommandError> {
-    let malformed = |reason: String| CommandError::Malformed { reason };
+    let malformed = |reason: String| CommandError::from(CommandRejection::Malformed { reason });
     let mut changes = resolve_changes(view, &request.changes)?;
 
     for change in &mut changes {

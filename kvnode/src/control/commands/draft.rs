@@ -3,21 +3,23 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use kvadmin::commands::CommandRejection;
+use kvadmin::commands::staging::to_stage;
+use kvadmin::status::draft::{Basis, DiskRule, Draft, DraftRejection, Prepared, prepare_with};
+use kvadmin::view::View;
 use kvapi::plans::ChangeRequest;
-use kvcore::cluster::{ClusterCommand, ClusterRejection, returned_node};
+use kvcore::cluster::{ClusterCommand, ClusterRejection};
 use kvcore::report::Reports;
 use migration::PlanId;
-use placement::{Change, Epoch, NodeId, NodeName, NodeSpec, ReplicationFactor, Weight};
+use placement::{Change, Epoch, NodeId, ReplicationFactor};
 use tokio::time::timeout_at;
 
 use super::membership::{VISIBLE_TIMEOUT, current_view, submit, wait_until_visible};
-use super::{CommandError, propose, resolve_dead_name, resolve_name};
+use super::{CommandError, propose};
 use crate::control::survey;
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 use crate::service::AdminService;
-use crate::status::draft::{Basis, DiskRule, Draft, DraftRejection, Prepared, prepare_with};
-use crate::view::View;
 
 /// Returns the staged changes and the resulting plan. A draft that yields no valid plan is not an
 /// error.
@@ -91,7 +93,7 @@ pub async fn stage(
 ) -> Result<(), CommandError> {
     let view = current_view(service).await?;
     let changes = match to_stage(&view, changes) {
-        Err(CommandError::Cluster(ClusterRejection::NotDown { node })) => {
+        Err(CommandRejection::Cluster(ClusterRejection::NotDown { node })) => {
             return Err(not_down_error(service, node, deadline).await);
         }
         computed => computed?,
@@ -142,43 +144,6 @@ pub(super) async fn add_to_draft(
     Ok(())
 }
 
-/// Returns the changes that a request adds to the draft.
-///
-/// # Errors
-/// Fails if the request names a node that is unknown, or is not in the state that the change
-/// requires.
-pub fn to_stage(view: &View, changes: &[ChangeRequest]) -> Result<Vec<Change>, CommandError> {
-    let mut changes = resolve_changes(view, changes)?;
-    // Repeating a command with `--now` is not a conflict.
-    let is_staged = |change: &Change| view.state.draft.contains(change);
-    changes.retain(|change| !matches!(change, Change::ReplaceLost { .. }) || !is_staged(change));
-    if let Some(node) = returned_node(&view.state, &changes) {
-        return Err(ClusterRejection::NotDown { node }.into());
-    }
-    // If a recovery has evicted the whole ring, no repair can remove its nodes: they leave when
-    // others join.
-    let is_ring_evicted = view.state.evicted_members().len() == view.ring.nodes().len();
-    let joins = |change: &Change| is_ring_evicted && matches!(change, Change::Join(_));
-    if changes.iter().any(|change| change.lost().is_some() || joins(change)) {
-        add_pending_evictions(view, &view.state.draft, &mut changes);
-    }
-    Ok(changes)
-}
-
-pub(super) fn resolve_changes(
-    view: &View,
-    changes: &[ChangeRequest],
-) -> Result<Vec<Change>, CommandError> {
-    changes.iter().map(|change| change_of(view, change)).collect()
-}
-
-/// Adds the unpublished evictions whose nodes are named neither in `staged` nor in `changes`.
-pub(super) fn add_pending_evictions(view: &View, staged: &[Change], changes: &mut Vec<Change>) {
-    let named: Vec<_> = staged.iter().chain(&*changes).flat_map(Change::nodes).collect();
-    let pending = view.state.pending_evictions().into_iter();
-    changes.extend(pending.filter(|change| change.nodes().all(|node| !named.contains(&node))));
-}
-
 /// Returns the reason why a node cannot be evicted: it is not down, or group 0 has no leader that
 /// could mark it down.
 async fn not_down_error(
@@ -202,7 +167,7 @@ pub async fn clear(service: &dyn AdminService, deadline: Instant) -> Result<(), 
 /// Applies the reviewed plan, with a compare-and-swap on epoch and digest.
 ///
 /// # Errors
-/// [`CommandError::Stale`] if the ring or the staged changes differ from those reviewed.
+/// [`CommandRejection::Stale`] if the ring or the staged changes differ from those reviewed.
 pub async fn apply(
     service: &dyn AdminService,
     base_epoch: Epoch,
@@ -230,16 +195,16 @@ async fn reviewed(
         // Epochs only increase, so waiting would not help.
         if view.epoch() > base_epoch {
             let reason = format!("the current epoch is {}, not {base_epoch}", view.epoch());
-            return Err(CommandError::Stale(reason));
+            return Err(CommandRejection::Stale(reason).into());
         }
 
         let error = match view.state.draft.is_empty() {
-            true => CommandError::Stale("no changes are staged".to_owned()),
+            true => CommandRejection::Stale("no changes are staged".to_owned()).into(),
             false => match prepared(service, &view, rule, deadline).await? {
                 Ok(computed) if computed.plan.digest.to_string() == digest => return Ok(computed),
                 Ok(_) => {
                     let reason = "the staged changes were modified after the review";
-                    CommandError::Stale(reason.to_owned())
+                    CommandRejection::Stale(reason.to_owned()).into()
                 }
                 Err(rejection) => rejection.into(),
             },
@@ -250,56 +215,4 @@ async fn reviewed(
             return Err(error);
         }
     }
-}
-
-/// Resolves the node names in a change request to IDs.
-fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandError> {
-    Ok(match change {
-        ChangeRequest::Join { node } => {
-            let id = resolve_name(view, node)?;
-            if view.state.successor(id).is_some() {
-                return Err(CommandError::Replaceable { name: node.clone() });
-            }
-            Change::Join(spec(view, view.state.restarted_empty(id).unwrap_or(id))?)
-        }
-        ChangeRequest::Drain { node } => Change::Drain(resolve_name(view, node)?),
-        ChangeRequest::Remove { node } => Change::Remove(resolve_dead_name(view, node)?),
-        ChangeRequest::Replace { old, new } if old == new => replace_lost(view, old)?,
-        ChangeRequest::Replace { old, new } => {
-            let old = resolve_name(view, old)?;
-            let new = resolve_name(view, new)?;
-            Change::Replace {
-                old,
-                new: spec(view, view.state.restarted_empty(new).unwrap_or(new))?,
-            }
-        }
-        ChangeRequest::Reweight { node, weight } => {
-            let weight = Weight::new(*weight)
-                .map_err(|error| CommandError::Malformed { reason: error.to_string() })?;
-            Change::Reweight { node: resolve_name(view, node)?, weight }
-        }
-        ChangeRequest::Rezone { node, zone } => {
-            Change::Rezone { node: resolve_name(view, node)?, zone: zone.clone() }
-        }
-    })
-}
-
-/// Builds the change that replaces a down member with the new node that has registered under its
-/// name.
-fn replace_lost(view: &View, name: &NodeName) -> Result<Change, CommandError> {
-    let old = resolve_name(view, name)?;
-    match view.state.successor(old) {
-        Some(new) => Ok(Change::ReplaceLost { old, new: spec(view, new)? }),
-        None if returned_node(&view.state, &[Change::Remove(old)]).is_some() => {
-            Err(CommandError::NotLost { name: name.clone() })
-        }
-        None if view.state.ring.topology().get(old).is_none() => {
-            Err(CommandError::NothingToReplace { name: name.clone() })
-        }
-        None => Err(CommandError::NoReplacement { name: name.clone() }),
-    }
-}
-
-fn spec(view: &View, node: NodeId) -> Result<NodeSpec, RequestError> {
-    view.state.spec(node).ok_or(RequestError::NotInitialised)
 }

@@ -2,6 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use kvadmin::commands::CommandRejection;
+use kvadmin::commands::staging::resolve_name;
+use kvadmin::view::View;
 use kvcore::Level;
 use kvcore::cluster::{ClusterCommand, ClusterRejection};
 use kvcore::decisions::maintenance;
@@ -9,11 +12,10 @@ use kvcore::report::RaftRole;
 use placement::{NodeId, NodeName};
 use tokio::time::sleep;
 
+use super::CommandError;
 use super::membership::{VISIBLE_TIMEOUT, current_view, newest_view, submit, wait_until_visible};
-use super::{CommandError, resolve_name};
 use crate::control::survey;
 use crate::service::AdminService;
-use crate::view::View;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -108,7 +110,7 @@ async fn wait_until_not_needed(
         match maintenance::check(&view.state, node, &first, &latest) {
             Ok(()) => return Ok(()),
             Err(why) if Instant::now() >= until => {
-                return Err(CommandError::Needed { name: name.clone(), why });
+                return Err(CommandRejection::Needed { name: name.clone(), why }.into());
             }
             Err(_) => sleep(POLL_INTERVAL).await,
         }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvadmin::view::View;
 use kvcore::Level;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, CommandId};
 use tokio::time::{sleep, timeout};
@@ -13,7 +14,6 @@ use tokio::time::{sleep, timeout};
 use super::CommandError;
 use crate::rpc::error::RequestError;
 use crate::service::AdminService;
-use crate::view::View;
 
 /// Timeout for the local view to reflect a command that group 0 has applied.
 pub(super) const VISIBLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -121,10 +121,11 @@ mod tests {
     use std::sync::atomic::Ordering;
 
     use futures_util::future::join;
+    use kvadmin::test_cluster::first_view;
     use placement::{Change, NodeId};
 
     use super::*;
-    use crate::http::tests::fake::{FakeNode, first_view};
+    use crate::http::tests::fake::FakeNode;
 
     /// Clears the draft and loses the response. Another operator stages a change before the retry
     /// is due. Returns the result of the first command, and the number of staged changes.

@@ -13,13 +13,17 @@ mod rebalance;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use kvadmin::commands::CommandRejection;
+use kvadmin::commands::default_plan;
+use kvadmin::commands::staging::resolve_dead_name;
+use kvadmin::view::View;
 use kvapi::plans::PlanAction;
 use kvcore::Level;
 use kvcore::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, Health, PlanProposal,
     SettingsChange, rollback_proposal,
 };
-use migration::{Phase, PlanId, PlanKind};
+use migration::{Phase, PlanId};
 use placement::{NodeId, NodeName};
 use tokio::time::sleep;
 
@@ -27,11 +31,9 @@ use crate::control::survey;
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 use crate::service::AdminService;
-use crate::status::plans::last_in_grace;
-use crate::view::View;
 
 pub use direct::{forget, start};
-pub use draft::{apply, clear, draft, draft_in, stage, stage_factor, to_stage};
+pub use draft::{apply, clear, draft, draft_in, stage, stage_factor};
 pub use error::CommandError;
 pub use maintenance::{MaintenanceChange, set_maintenance};
 use membership::confirmed_view;
@@ -81,13 +83,13 @@ pub async fn apply_action(
         // A stale view could have a different latest plan.
         None => confirmed_view(service, deadline).await?,
     };
-    let plan = plan.or_else(|| default_plan(&view, action)).ok_or(CommandError::NoPlan)?;
+    let plan = plan.or_else(|| default_plan(&view, action)).ok_or(CommandRejection::NoPlan)?;
 
     let at_ms = clock::wall_ms();
     let was_published =
         view.state.plan(plan).is_some_and(|it| matches!(it.phase, Phase::Published { .. }));
     if was_published && matches!(action, PlanAction::Cancel | PlanAction::Pause) {
-        return Err(CommandError::AlreadyPublished { plan });
+        return Err(CommandRejection::AlreadyPublished { plan }.into());
     }
     // A plan that has stopped moving cannot be paused, and an aborted plan cannot be resumed.
     if matches!(action, PlanAction::Pause | PlanAction::Resume)
@@ -110,27 +112,15 @@ pub async fn apply_action(
     };
     match submit(service, command, deadline).await {
         // The plan has finished in the meantime.
-        Err(CommandError::Cluster(ClusterRejection::WrongPhase { .. }))
-            if action == PlanAction::EndGrace && was_published =>
-        {
-            Ok(plan)
-        }
+        Err(CommandError::Rejected(CommandRejection::Cluster(ClusterRejection::WrongPhase {
+            ..
+        }))) if action == PlanAction::EndGrace && was_published => Ok(plan),
         Ok(_) if action == PlanAction::Cancel => {
             evict_restarted(service, &view, deadline).await;
             Ok(plan)
         }
         outcome => outcome.map(|_| plan),
     }
-}
-
-/// Returns the plan that an action applies to if the operator names none.
-#[must_use]
-pub fn default_plan(view: &View, action: PlanAction) -> Option<PlanId> {
-    let current = view.state.current_plan()?;
-    // A rollback in progress still needs the old replicas of the plan that it undoes.
-    let skips_repair = action == PlanAction::EndGrace && current.kind == PlanKind::Repair;
-
-    Some(last_in_grace(view).filter(|_| skips_repair).unwrap_or(current).id)
 }
 
 /// Checks that the cluster would accept a rollback now. Changes nothing.
@@ -193,7 +183,7 @@ pub async fn configure(
 /// level.
 ///
 /// # Errors
-/// [`CommandError::NotUpgraded`] lists the nodes that support no newer level, or do not respond.
+/// [`CommandRejection::NotUpgraded`] lists the nodes that support no newer level, or do not respond.
 pub async fn finish_upgrade(
     service: &dyn AdminService,
     deadline: Instant,
@@ -206,7 +196,7 @@ pub async fn finish_upgrade(
     let levels = supported_levels(service, &view.state, deadline).await;
     let waiting_for = not_upgraded(&view.state, &levels);
     if !waiting_for.is_empty() {
-        return Err(CommandError::NotUpgraded { nodes: waiting_for });
+        return Err(CommandRejection::NotUpgraded { nodes: waiting_for }.into());
     }
     let to = levels.values().copied().min().unwrap_or(before);
     let dead_spares = view.state.nodes.keys().filter(|node| is_dead_spare(&view.state, **node));
@@ -268,20 +258,4 @@ async fn propose(
         | ClusterOutcome::Rejected(_)
         | ClusterOutcome::Unknown => Err(RequestError::OutcomeUnknown.into()),
     }
-}
-
-fn resolve_name(view: &View, name: &NodeName) -> Result<NodeId, CommandError> {
-    let record = view.state.node_named(name);
-    let id = record.map(|record| record.registration.id);
-    id.ok_or_else(|| CommandError::NoSuchNode { name: name.clone() })
-}
-
-/// Like [`resolve_name`], but also finds a node that a plan has evicted. Removing it again does no harm.
-fn resolve_dead_name(view: &View, name: &NodeName) -> Result<NodeId, CommandError> {
-    resolve_name(view, name).or_else(|error| {
-        let mut departed = view.state.departed.iter();
-        let evicted =
-            departed.find(|(_, departure)| departure.is_evicted && departure.name == *name);
-        evicted.map(|(node, _)| *node).ok_or(error)
-    })
 }

@@ -3,6 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvadmin::commands::CommandRejection;
+use kvadmin::status::draft::{DiskRule, DraftRejection};
+use kvadmin::status::measurements;
+use kvadmin::status::traffic::{Traffic, UnknownRates};
+use kvadmin::view::View;
 use kvcore::cluster::ClusterRejection;
 use kvcore::report::Reports;
 use placement::{BalanceBy, Change, PlanRejection, Rebalance, Subject, TokenPolicy};
@@ -12,10 +17,6 @@ use super::draft::add_to_draft;
 use super::membership::current_view;
 use crate::control::survey;
 use crate::service::AdminService;
-use crate::status::draft::{DiskRule, DraftRejection};
-use crate::status::measurements;
-use crate::status::traffic::{Traffic, UnknownRates};
-use crate::view::View;
 
 /// How long to wait for sizes that are not measured yet. Each report continues their counts.
 const SIZES_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,9 +68,10 @@ async fn complete_reports(
         let reports = survey::reports(service, deadline).await;
         if let Some(silent) = view.ring.nodes().iter().find(|node| !reports.contains_key(&node.id))
         {
-            return Err(CommandError::Unmeasured {
+            return Err(CommandRejection::Unmeasured {
                 reason: format!("{} does not respond", silent.name),
-            });
+            }
+            .into());
         }
 
         let unknown = measurements::unknown(view, &measurements::current(view, &reports).bytes);
@@ -80,7 +82,7 @@ async fn complete_reports(
             let reason = format!(
                 "the nodes are still measuring {unknown} of the partitions: try again in a few minutes"
             );
-            return Err(CommandError::Unmeasured { reason });
+            return Err(CommandRejection::Unmeasured { reason }.into());
         }
 
         tokio::time::sleep(SIZES_POLL).await;
@@ -103,7 +105,7 @@ async fn uses_requests(
     let traffic = match traffic {
         Ok(traffic) => traffic,
         Err(reason) if is_explicit && reason != UnknownRates::Light => {
-            return Err(CommandError::Unmeasured { reason: reason.to_string() });
+            return Err(CommandRejection::Unmeasured { reason: reason.to_string() }.into());
         }
         Err(_) => return Ok(false),
     };

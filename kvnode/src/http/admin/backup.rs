@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{HeaderMap, StatusCode};
+use kvadmin::view::View;
 use kvapi::ProblemCode;
 use kvapi::contents::{
     CONTENTS_PATH, ContentsParams, PartitionHead, RESTORE_BYTES_MAX, RestoreParams,
@@ -36,7 +37,6 @@ use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::watchdog::OpenRequest;
 use crate::observability::journal::{Kind, Line};
 use crate::router::contents::{ContentsRequest, CutChoice};
-use crate::view::View;
 
 /// A request is admitted before it is parsed, so its records are assumed to be this small.
 const RECORD_BYTES_MIN: usize = 64;

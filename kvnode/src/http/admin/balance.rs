@@ -6,6 +6,9 @@ use std::time::Instant;
 
 use axum::extract::State;
 use bytes::Bytes;
+use kvadmin::hot_keys::HottestKeys;
+use kvadmin::status;
+use kvadmin::view::View;
 use kvapi::ProblemCode;
 use kvapi::balance::{
     BALANCE_PATH, BalanceReport, Measure, PLAN_REBALANCE_PATH, PLAN_REPLICATION_FACTOR_PATH,
@@ -26,9 +29,6 @@ use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
-use crate::observability::hot_keys::HottestKeys;
-use crate::status;
-use crate::view::View;
 
 /// A report is reused for this many times the time that it took, because the planner is slow on a large ring.
 const CACHE_TIME_FACTOR: u32 = 30;

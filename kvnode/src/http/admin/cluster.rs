@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::extract::State;
+use kvadmin::status;
+use kvadmin::status::partitions::partitions as describe_partitions;
+use kvadmin::view::View;
 use kvapi::admin::{
     ClusterStatus, INIT_PATH, InitAnswer, InitRequest, NODE_PATH, NodeInfo, PARTITIONS_PATH,
     PartitionReport, RING_HISTORY_PATH, RingHistory, STATUS_PATH, TRANSFER_PATH, TransferAnswer,
@@ -27,9 +30,6 @@ use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 use crate::http::server::problem::{init_rejection, transfer_rejection};
 use crate::service::AdminService;
-use crate::status;
-use crate::status::partitions::partitions as describe_partitions;
-use crate::view::View;
 
 /// Pauses before partitions without a leader are checked again. A leadership transfer takes a sync
 /// and a round trip.

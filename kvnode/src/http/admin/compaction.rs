@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use axum::extract::State;
 use futures_util::future::join_all;
+use kvadmin::commands::CommandRejection;
 use kvapi::compaction::{
     COMPACTION_PATH, CompactionRequest, CompactionState, CompactionStatus, NodeCompaction,
 };
 use kvcore::Level;
 use placement::{NodeId, NodeName};
 
-use crate::control::commands::CommandError;
 use crate::frontend::rejection::{ApiError, not_initialised};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
@@ -55,7 +55,7 @@ pub async fn start_compaction(
     let names = if nodes.is_empty() {
         "all nodes".to_owned()
     } else {
-        crate::status::words::all_of(&nodes)
+        kvadmin::status::words::all_of(&nodes)
     };
     let status = call_nodes(&app, nodes, CompactionCall::Start, deadline).await?;
     app.admin()
@@ -93,7 +93,7 @@ fn select(app: &App, mut names: Vec<NodeName>) -> Result<BTreeMap<NodeName, Node
     }
     let find = |name: NodeName| match view.state.node_named(&name) {
         Some(record) => Ok((name, record.registration.id)),
-        None => Err(app.rejection(CommandError::NoSuchNode { name })),
+        None => Err(app.rejection(CommandRejection::NoSuchNode { name })),
     };
     names.into_iter().map(find).collect()
 }

@@ -6,6 +6,8 @@ use std::time::Instant;
 
 use axum::extract::State;
 use futures_util::future::join_all;
+use kvadmin::status::millis;
+use kvadmin::status::words::all_of;
 use kvapi::ProblemCode;
 use kvapi::diagnostics::{
     LOG_LEVEL_PATH, LOG_LEVEL_RESET, LogLevelRequest, LogLevels, SLOW_PATH, SlowRequest,
@@ -25,8 +27,6 @@ use crate::observability::clients::slow::SlowEntry;
 use crate::observability::journal::{Kind, Line};
 use crate::observability::logging;
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
-use crate::status::millis;
-use crate::status::words::all_of;
 
 const SLOW_LIMIT_DEFAULT: u16 = 20;
 const LEVEL_BYTES_MAX: usize = 1024;

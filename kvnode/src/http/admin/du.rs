@@ -6,6 +6,8 @@ use std::time::Instant;
 
 use axum::extract::State;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use kvadmin::status;
+use kvadmin::view::View;
 use kvapi::ProblemCode;
 use kvapi::du::{DU_PATH, DU_TIMEOUT, DiskUsage, DiskUsageRequest, KeyGroup, LargeKey, NodeDisk};
 use kvcore::cluster::AccessTokenId;
@@ -25,8 +27,6 @@ use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 use crate::http::server::values::text_or_base64;
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
 use crate::rpc::error::RequestError;
-use crate::status;
-use crate::view::View;
 
 const GROUPS_DEFAULT: u16 = 20;
 const SEPARATORS_MAX: usize = 16;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use bytes::Bytes;
+use kvadmin::hot_keys::{HottestKeys, Ranking, Rate, aggregate};
 use kvapi::hot_keys::{HOT_KEYS_PATH, HotKey, HotKeys};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -14,7 +15,6 @@ use crate::frontend::rejection::{ApiError, not_initialised};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, Params};
 use crate::http::server::values::text_or_base64;
-use crate::observability::hot_keys::{HottestKeys, Ranking, Rate, aggregate};
 
 /// Maximum number of keys of each kind in a response.
 const LIMIT_MAX: usize = 100;

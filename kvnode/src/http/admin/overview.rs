@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::State;
+use kvadmin::status;
 use kvapi::last_backup::LastBackup;
 use kvapi::overview::{OVERVIEW_PATH, Overview};
 use kvcore::Level;
@@ -14,7 +15,6 @@ use crate::frontend::auth::Caller;
 use crate::frontend::rejection::ApiError;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, Params};
-use crate::status;
 
 /// Get the status, alarms, warnings, usage and balance, from one survey of the nodes.
 #[utoipa::path(

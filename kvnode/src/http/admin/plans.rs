@@ -3,6 +3,9 @@
 use std::sync::Arc;
 
 use axum::extract::State;
+use kvadmin::commands::CommandRejection;
+use kvadmin::status::draft::DiskRule;
+use kvadmin::status::{plans as describe, preview};
 use kvapi::ProblemCode;
 use kvapi::plans::{
     ApplyRequest, ClearRequest, ClusterSettings, Done, DraftAnswer, FORGET_NODE_PATH,
@@ -25,8 +28,6 @@ use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, EmptyJson, Json, NoParams, Params};
 use crate::http::server::problem::command_rejection;
-use crate::status::draft::DiskRule;
-use crate::status::{plans as describe, preview};
 
 /// Maximum grace period. A larger value most likely has the wrong unit.
 const GRACE_MS_MAX: u64 = 100 * 365 * 24 * 3_600_000;
@@ -236,7 +237,7 @@ pub async fn why(
     }
     let Some(partition) = partition else {
         let plan = plan.and_then(|id| view.state.plan(id)).or_else(|| view.state.current_plan());
-        let plan = plan.ok_or_else(|| app.rejection(CommandError::NoPlan))?;
+        let plan = plan.ok_or_else(|| app.rejection(CommandRejection::NoPlan))?;
         return Ok(Json(describe::why_plan(&view, plan, &reports)));
     };
     if partition >= view.state.ring.partition_bits().count() {

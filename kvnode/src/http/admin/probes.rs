@@ -6,6 +6,7 @@ use std::time::Instant;
 use axum::extract::State;
 use axum::response::IntoResponse;
 use http::header::{CONTENT_TYPE, HeaderValue};
+use kvadmin::status::partitions;
 use kvapi::{Problem, ProblemCode};
 use kvcore::Level;
 use placement::Epoch;
@@ -17,7 +18,7 @@ use crate::frontend::rejection::{ApiError, not_initialised};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Json, NoParams, Params};
 use crate::observability::metrics::gauge;
-use crate::status::{gauges, partitions};
+use crate::status::gauges;
 
 const PROMETHEUS: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::State;
+use kvadmin::status;
 use kvapi::changes::{RECORDING_PATH, Recording, STOP_RECORDING_PATH, StopRecordingRequest};
 use kvapi::{Outcome, Retry};
 use kvcore::Level;
@@ -11,7 +12,6 @@ use crate::control::survey;
 use crate::frontend::rejection::{ApiError, not_initialised, request_rejection};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
-use crate::status;
 
 /// Get the number of partitions that record their changes for a continuous backup.
 #[utoipa::path(

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 
 use axum::extract::State;
+use kvadmin::status::plans::name_of;
+use kvadmin::status::words::sorted;
+use kvadmin::view::View;
 use kvapi::recovery::{
     PastRecovery, RECOVERY_PATH, RecoveryAnswer, RecoveryPreview, RestartingRecoveryRequest,
     StuckPartition,
@@ -13,9 +16,6 @@ use crate::control::recovery;
 use crate::frontend::rejection::ApiError;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
-use crate::status::plans::name_of;
-use crate::status::words::sorted;
-use crate::view::View;
 
 /// Preview a recovery: list what has lost its majority, and the replicas that it can recover from.
 #[utoipa::path(

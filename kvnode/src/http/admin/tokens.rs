@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use axum::extract::State;
 use bytes::Bytes;
+use kvadmin::status::millis;
 use kvapi::ProblemCode;
 use kvapi::token::{
     self, CreateToken, CreatedToken, ListedToken, REVOKE_TOKEN_PATH, RevokeToken, TOKENS_PATH,
@@ -21,7 +22,6 @@ use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 use crate::observability::clients::tokens::TokenUses;
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
-use crate::status::millis;
 
 /// List the tokens and their use, without their secrets.
 #[utoipa::path(

@@ -14,6 +14,7 @@ use http::header::{
     HeaderValue, LOCATION, REFERRER_POLICY, RETRY_AFTER, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{Method, StatusCode};
+use kvadmin::status::preview;
 use kvapi::{KEY_BYTES_MAX, Problem, ProblemCode};
 use serde::Deserialize;
 use tokio::sync::Mutex;
@@ -29,7 +30,6 @@ use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::problem::RETRY_AFTER_SECONDS;
 use crate::status::page::PageInput;
-use crate::status::preview;
 
 /// Path of the full page.
 pub const PAGE_PATH: &str = "/ui/";

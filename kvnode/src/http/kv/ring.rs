@@ -10,6 +10,8 @@ use bytes::Bytes;
 use http::header::{ACCEPT, ALLOW, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, VARY};
 use http::request::Parts;
 use http::{Extensions, Method, StatusCode};
+use kvadmin::status;
+use kvadmin::view::View;
 use kvapi::client::RING_PATH;
 use kvapi::headers::{CONTENT_TYPE_DEFAULT, KV_PARTITION, KV_RING_EPOCH, KV_TIME_MS};
 use kvapi::{KeyPath, KnownVersions, LocateAnswer, ProblemCode, RingDocument};
@@ -26,8 +28,6 @@ use crate::http::server::app::App;
 use crate::http::server::extract::{Json, NoParams, Params, duration, parameters};
 use crate::http::server::problem::{condition_rejection, key_rejection, method_not_allowed};
 use crate::http::server::values::{decimal, etag};
-use crate::status;
-use crate::view::View;
 
 /// A cache of the most recently requested ring in both encodings, so that a large ring is not
 /// serialized for each client.
@@ -192,7 +192,8 @@ pub fn locate(app: &App, head: &Parts, path: KeyPath<'_>) -> Result<Response, Ap
     parameters::<NoParams>(&head.uri)?;
     let located = app.service().locate(&key).ok_or_else(not_initialised)?;
     let view = app.service().view().ok_or_else(not_initialised)?;
-    let mut response = Json(status::located(&view, &located)).into_response();
+    let mut response =
+        Json(status::located(&view, &located.placement, located.leader)).into_response();
     let headers = response.headers_mut();
     headers.insert(KV_PARTITION, decimal(u64::from(located.placement.partition.get())));
     headers.insert(KV_RING_EPOCH, decimal(located.placement.epoch.get()));

@@ -421,7 +421,7 @@ async fn the_ring_is_sent_as_canonical_bytes_on_request() {
     let response = connection.request("GET /v1/ring", accept, b"").await;
     assert_eq!(response.header("content-type"), Some("application/octet-stream"));
     let ring = placement::RingSnapshot::from_canonical_bytes(&response.body).unwrap();
-    assert_eq!(ring, super::fake::first_view().state.ring);
+    assert_eq!(ring, kvadmin::test_cluster::first_view().state.ring);
     let accept = "Accept: application/json, application/octet-stream\r\n";
     let response = connection.request("GET /v1/ring", accept, b"").await;
     assert_eq!(response.header("content-type"), Some("application/json"));

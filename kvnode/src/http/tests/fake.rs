@@ -8,24 +8,27 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use kvadmin::hot_keys::HottestKeys;
+use kvadmin::test_cluster::{first_view, name, reports as reports_of};
+use kvadmin::view::View;
 use kvapi::admin::{NodeInfo, NodeStage};
+use kvapi::cuts::CutRequest;
 use kvapi::scan::ScanOrder;
 use kvcore::cluster::{self, ClusterCommand, ClusterOutcome, ClusterState};
-use kvcore::cluster::{BootstrapSpec, InitialNode, bootstrap_state};
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError};
 use kvcore::decisions::bootstrap::{BootstrapStart, BootstrapSummary};
 use kvcore::listing::KeyRange;
+use kvcore::partition::transaction::CutId;
 use kvcore::partition::{Command, PartitionState, Record, RecordMap, RestoredRecord, WriteOutcome};
 use kvcore::rebuild::Discard;
-use kvcore::report::{NodeReport, RaftReport, RaftRole, ReplicaReport};
+use kvcore::report::NodeReport;
+use kvcore::transaction::Transaction;
 use kvcore::transaction::driver::Allowance;
-use kvcore::{ClusterId, GroupId, Level, LogIndex, Overload, Version};
-use placement::{
-    NodeId, NodeName, PartitionBits, PartitionId, ReplicationFactor, TokenPolicy, Weight, Zone,
-};
+use kvcore::{Level, LogIndex, Overload, Version};
+use placement::{NodeId, NodeName, PartitionId, Zone};
 use tokio::sync::{mpsc, watch};
 
-use crate::observability::hot_keys::{HotKeys, HottestKeys};
+use crate::observability::hot_keys::HotKeys;
 use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
 use crate::router::contents::{Contents, ContentsRequest, WantedChanges};
@@ -38,11 +41,8 @@ use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::rpc::transactions::CutRetention;
 use crate::service::{AdminService, KeyService, TransferError};
-use crate::view::{View, ViewHandle};
+use crate::view::ViewHandle;
 use crate::watch::{Position, Subscription, WatchError, WatchHandle};
-use kvapi::cuts::CutRequest;
-use kvcore::partition::transaction::CutId;
-use kvcore::transaction::Transaction;
 
 /// Keys with this prefix are led by n2; this node is n1.
 pub const REMOTE: &[u8] = b"remote";
@@ -369,7 +369,7 @@ impl AdminService for FakeNode {
         Box::pin(async move {
             let mut reports = self.reports.lock().unwrap().clone();
             if reports.is_empty() {
-                reports = self.view().map(|view| self::reports(&view, &[])).unwrap_or_default();
+                reports = self.view().map(|view| reports_of(&view, &[])).unwrap_or_default();
             }
             reports.retain(|node, _| include_peers || *node == NodeId::from_u128(1));
             reports
@@ -659,65 +659,4 @@ impl AdminService for FakeNode {
             Ok(())
         })
     }
-}
-
-/// Returns the reports of the nodes that are not `down`. Each group with a majority is led by its
-/// first live voter.
-pub fn reports(view: &View, down: &[u128]) -> BTreeMap<NodeId, NodeReport> {
-    let is_live = |node: &NodeId| !down.contains(&node.as_u128());
-    let raft = |group: GroupId, local: NodeId| {
-        let voters: Vec<NodeId> = view.state.members(group).iter().map(|it| it.node).collect();
-        let live: Vec<NodeId> = voters.iter().copied().filter(is_live).collect();
-        let has_majority = live.len() > voters.len() / 2;
-        let leader = live.first().copied().filter(|_| has_majority);
-        let role = if leader == Some(local) { RaftRole::Leader } else { RaftRole::Follower };
-        let own = view.state.members(group).iter().find(|member| member.node == local)?;
-        let (replica, applied) = (own.replica.get(), 1);
-        Some(RaftReport { role, leader, voters, replica, applied, ..RaftReport::default() })
-    };
-    let report = |node: NodeId| {
-        let partitions = view.ring.partition_bits().partitions();
-        let replicas = partitions.filter_map(|partition| {
-            let raft = raft(GroupId::of_partition(partition), node)?;
-            let (keys, bytes, millireads, milliwrites) = (0, 0, 0, 0);
-            Some(ReplicaReport { partition, raft, keys, bytes, millireads, milliwrites })
-        });
-        let unreachable = down.iter().map(|it| (NodeId::from_u128(*it), "refused".to_owned()));
-        NodeReport {
-            replicas: replicas.collect(),
-            cluster_group: raft(GroupId::CLUSTER, node),
-            disk_ok: true,
-            unreachable: unreachable.collect(),
-            ..NodeReport::default()
-        }
-    };
-    view.state.nodes.keys().filter(|it| is_live(it)).map(|it| (*it, report(*it))).collect()
-}
-
-/// Parses a node name.
-pub fn name(text: &str) -> NodeName {
-    NodeName::parse(text).unwrap()
-}
-
-/// Returns the view of a cluster with three nodes in three zones, at epoch 1.
-pub fn first_view() -> View {
-    let initial_node = |number: u16| InitialNode {
-        id: NodeId::from_u128(u128::from(number)),
-        name: name(&format!("n{number}")),
-        zone: Zone::parse(&format!("z{number}")).unwrap(),
-        weight: Weight::ONE,
-        client_address: format!("127.0.0.1:{}", 7390 + 10 * number),
-        peer_address: format!("127.0.0.1:{}", 7391 + 10 * number),
-    };
-    let bootstrap = BootstrapSpec {
-        cluster: ClusterId(0xc1),
-        initial_nodes: (1..=3).map(initial_node).collect(),
-        partition_bits: PartitionBits::new(4).unwrap(),
-        replication_factor: ReplicationFactor::DEFAULT,
-        vnodes_per_node: 16,
-        policy: TokenPolicy::Balanced,
-        now_ms: 1_700_000_000_000,
-        level: Level::NEWEST,
-    };
-    View::new(Arc::new(bootstrap_state(&bootstrap).unwrap()))
 }

@@ -2,10 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
+use kvadmin::test_cluster::first_view;
 use kvcore::Level;
 
 use super::TestServer;
-use super::fake::first_view;
 use crate::service::KeyService;
 
 const FINISH: &str = "POST /v1/admin/upgrade/finish";

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use kvadmin::status::plans::summary;
+use kvadmin::test_cluster::{name, reports};
+use kvadmin::view::View;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, Health, Registration};
 use kvcore::report::{NodeReport, OTHER_NODE, RaftReport, RaftRole, ReplicaReport};
 use migration::{Advance, MoveId, Obstacle, Progress, Step, Transition};
@@ -11,14 +14,13 @@ use placement::{NodeId, PartitionId, Weight, Zone};
 use serde_json::{Value, json};
 
 use super::TestServer;
-use super::fake::{FakeNode, name, reports};
+use super::fake::FakeNode;
 use super::raw::RawResponse;
 use crate::control::commands::CommandError;
 use crate::frontend::limits::ClientLimits;
 use crate::http::server::problem::command_rejection;
 use crate::service::{AdminService, KeyService};
-use crate::status::plans::summary;
-use crate::view::View;
+use crate::view::NodeClock;
 
 /// A cluster of n1, n2 and n3 in three zones, with n4 as a spare in n1's zone.
 pub(super) struct Operator {
@@ -486,7 +488,10 @@ async fn the_time_left_is_no_less_than_the_throttle_allows() {
         .await;
 
     // A new view takes the rate from the record, and not from the time that this test has taken.
-    let view = View::new(Arc::clone(&operator.fake().view().unwrap().state));
+    let view = View::new(
+        Arc::clone(&operator.fake().view().unwrap().state),
+        Arc::new(NodeClock::default()),
+    );
     let reported = summary(&view, view.state.last_plan().unwrap());
     assert_eq!(reported.eta_ms, Some(8 * 100 * 1000));
 }

@@ -1,5 +1,6 @@
 //! Tests that each error maps to a problem response with the same outcome.
 
+use kvadmin::test_cluster::{first_view, name};
 use kvapi::problem::Outcome;
 use kvapi::{ConditionError, KeyPathError, ProblemCode};
 use kvcore::decisions::bootstrap::InitError;
@@ -7,7 +8,6 @@ use kvcore::{ClusterId, Overload};
 use placement::{Epoch, NodeId, PartitionId};
 
 use super::TestServer;
-use super::fake::{first_view, name};
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::{ApiError, body_rejection, request_rejection};
 use crate::http::server::problem::{

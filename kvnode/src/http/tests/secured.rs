@@ -5,6 +5,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use kvadmin::test_cluster::first_view;
 use kvapi::stream::Stream;
 use kvapi::token::Token;
 use kvapi::{ClientCredentials, Security};
@@ -20,7 +21,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::TestServer;
-use super::fake::{FakeNode, first_view};
+use super::fake::FakeNode;
 use super::multiplex::TestStream;
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::limits::ClientLimits;

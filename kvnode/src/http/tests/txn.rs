@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use kvadmin::test_cluster::first_view;
 use kvcore::Level;
 use serde_json::{Value, json};
 
 use super::TestServer;
-use super::fake::{FakeNode, first_view};
+use super::fake::FakeNode;
 use super::raw::RawResponse;
 use crate::frontend::limits::ClientLimits;
 

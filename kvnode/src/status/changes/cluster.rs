@@ -4,16 +4,16 @@
 
 use std::collections::BTreeMap;
 
+use kvadmin::status::downtime::{eviction_delay, postponement};
+use kvadmin::status::millis;
+use kvadmin::status::plans::{change, stage, why_move, with_names};
+use kvadmin::view::View;
 use kvapi::plans::MoveStage;
 use kvcore::cluster::{ClusterState, Health};
 use migration::{AbortReason, Move, Obstacle, Phase, Plan, PlanKind, Stage, Step};
 use placement::{Epoch, NodeId};
 
 use crate::observability::journal::{Kind, Line};
-use crate::status::downtime::{eviction_delay, postponement};
-use crate::status::millis;
-use crate::status::plans::{change, stage, why_move, with_names};
-use crate::view::View;
 
 /// Returns the lines for all differences, for the log of node `here`. Equal views produce no lines.
 pub(crate) fn changes(old: &View, new: &View, here: NodeId) -> Vec<Line> {

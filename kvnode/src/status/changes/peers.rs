@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvadmin::view::View;
 use placement::NodeId;
 
 use crate::observability::journal::{Kind, Line};
-use crate::view::View;
 
 /// Tracks which peers were unreachable or relayed at the last poll.
 #[derive(Debug, Default)]
@@ -80,8 +80,9 @@ impl Reachability {
 
 #[cfg(test)]
 mod tests {
+    use kvadmin::test_cluster::first_view;
+
     use super::*;
-    use crate::http::tests::fake::first_view;
 
     #[test]
     fn a_node_is_logged_when_unreachable_for_more_than_one_poll() {

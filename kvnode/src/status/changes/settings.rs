@@ -1,12 +1,12 @@
 //! Logs what operators have changed in the cluster state, apart from plans.
 
+use kvadmin::status::millis;
+use kvadmin::status::words::{all_of, count};
 use kvapi::moment::utc;
 use kvcore::cluster::{ClusterSettings, ClusterState, RateLimits};
 use kvredis::Database;
 
 use crate::observability::journal::{Kind, Line};
-use crate::status::millis;
-use crate::status::words::{all_of, count};
 
 pub(super) fn changes(old: &ClusterState, new: &ClusterState) -> Vec<Line> {
     let mut lines = settings(&old.settings, &new.settings);

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use kvadmin::status;
+use kvadmin::test_cluster::{first_view, name, reports};
+
 use super::*;
-use crate::http::tests::fake::{first_view, name, reports};
-use crate::status;
 
 /// Describes a three-node cluster in which the nodes `down` are down.
 fn seen(down: &[u128], traffic: &RecentTraffic) -> Cluster {

@@ -1,7 +1,8 @@
 use std::cell::Cell;
 
+use kvadmin::test_cluster::first_view;
+
 use super::*;
-use crate::http::tests::fake::first_view;
 
 const POOL_BYTES: usize = 1 << 20;
 /// Three values of this size fit in the cache.

@@ -1,6 +1,6 @@
 //! Tests of the log lines for view changes.
 
-use std::sync::Arc;
+use kvadmin::test_cluster::view_of;
 
 use kvcore::cluster::{
     BootstrapSpec, ClusterCommand, ClusterOutcome, PlanProposal, Registration, SettingsChange,
@@ -37,7 +37,7 @@ fn registration(number: u128) -> Registration {
 }
 
 fn view(state: &ClusterState) -> View {
-    View::new(Arc::new(state.clone()))
+    view_of(state.clone())
 }
 
 impl Scenario {

@@ -98,10 +98,10 @@ pub fn series(report: &NodeReport) -> String {
 
 #[cfg(test)]
 mod tests {
+    use kvcore::report::RaftReport;
     use placement::PartitionId;
 
     use super::*;
-    use kvcore::report::RaftReport;
 
     #[test]
     fn the_metrics_cover_only_the_busiest_replicas() {

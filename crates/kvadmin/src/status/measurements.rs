@@ -85,7 +85,7 @@ mod tests {
     use kvcore::report::RaftRole;
 
     use super::*;
-    use crate::http::tests::fake::{first_view, reports};
+    use crate::test_cluster::{first_view, reports, view_of};
 
     /// Returns the size and the rate of a partition that were frozen at 7 bytes and 2^23 requests.
     fn refresh(down: &[u128], rate: u64, changes: &[Change]) -> (Option<u64>, Option<u64>) {
@@ -93,7 +93,7 @@ mod tests {
             ClusterState { level: Level::NEWEST, ..ClusterState::clone(&first_view().state) };
         let all = |amount| state.replicas.iter().map(|_| Some(amount)).collect();
         state.weighting.measurements = Measurements { bytes: all(7), requests: all(1 << 23) };
-        let view = View::new(state.into());
+        let view = view_of(state);
         let mut reports = reports(&view, down);
         for report in reports.values_mut() {
             report.minute_rates = report

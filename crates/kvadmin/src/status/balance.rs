@@ -22,7 +22,7 @@ use placement::{
 use super::measurements;
 use super::plans::{name_of, with_names};
 use super::traffic::{Traffic, UnknownRates};
-use crate::observability::hot_keys::{HottestKeys, aggregate};
+use crate::hot_keys::{HottestKeys, aggregate};
 use crate::view::View;
 
 /// The planner is consulted above the first ratio, and a skew that remains is explained above the second.

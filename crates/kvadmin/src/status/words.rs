@@ -1,7 +1,11 @@
 //! Formats names for use in messages.
 
+use placement::PartitionId;
+
 /// Maximum number of names in a list. The rest are counted.
 const NAMED_MAX: usize = 5;
+/// Maximum number of partitions in a list.
+const PARTITIONS_MAX: usize = 16;
 
 /// `n1, n2 or n3`.
 pub fn any_of(names: impl IntoIterator<Item = impl ToString>) -> String {
@@ -25,6 +29,15 @@ pub fn count(number: impl Into<u64>, noun: &str) -> String {
         1 => format!("1 {noun}"),
         number => format!("{number} {noun}s"),
     }
+}
+
+/// Formats a list of partition numbers, truncated if it is long.
+pub fn format_partitions(partitions: &[PartitionId]) -> String {
+    let noun = if partitions.len() == 1 { "partition" } else { "partitions" };
+    let named: Vec<String> =
+        partitions.iter().take(PARTITIONS_MAX).map(ToString::to_string).collect();
+    let more = if partitions.len() > PARTITIONS_MAX { ", ..." } else { "" };
+    format!("{noun} {}{more}", named.join(", "))
 }
 
 fn list(names: impl IntoIterator<Item = impl ToString>, last: &str) -> String {

@@ -1,8 +1,5 @@
 //! Collects the alarms of one node, and of the whole cluster.
 
-#[cfg(test)]
-mod tests;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvapi::alarms::{ActiveAlarm, AlarmKind};

@@ -5,7 +5,7 @@ use kvcore::report::Reports;
 use migration::{Awaited, Explanation, Move, Stage};
 
 use super::plans::with_names;
-use crate::observability::alarms::format_partitions;
+use super::words::format_partitions;
 use crate::view::View;
 
 /// Returns the detail of the alarm for this node's partitions. It names one cause, and `why` lists all.

@@ -1,14 +1,22 @@
+//! Follows each alarm from the node that raises it to the status, the page and the metrics.
+
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvapi::alarms::Severity;
+use kvadmin::status::status;
+use kvadmin::test_cluster::{first_view, name, reports, view_of};
+use kvapi::alarms::{AlarmKind, Severity};
 use kvcore::cluster::Health;
 
-use super::*;
-use crate::http::tests::fake::{first_view, name, reports};
+use kvadmin::status::alarms::of_cluster;
+use kvadmin::view::View;
+use kvcore::report::Reports;
+use placement::NodeId;
+
 use crate::observability::alarms::Alarms;
 use crate::observability::traffic::RecentTraffic;
+use crate::status::gauges;
 use crate::status::page::PageInput;
-use crate::status::{gauges, status};
 
 const HERE: NodeId = NodeId::from_u128(1);
 const PEER: NodeId = NodeId::from_u128(2);
@@ -32,7 +40,7 @@ fn raise(kind: AlarmKind) -> (View, Reports) {
         }
         own.alarms = alarms.reports();
     }
-    (View::new(state.into()), reports)
+    (view_of(state), reports)
 }
 
 #[test]

@@ -5,7 +5,7 @@ use kvcore::report::{NodeReport, ReplicaReads};
 use placement::PartitionId;
 
 use super::*;
-use crate::http::tests::fake::{first_view, reports};
+use crate::test_cluster::{first_view, reports, view_of};
 
 const N1: NodeId = NodeId::from_u128(1);
 
@@ -48,7 +48,7 @@ fn only_a_minute_of_typical_load_is_a_reason_to_rebalance() {
     let mut state = ClusterState::clone(&view.state);
     state.weighting.measurements.requests =
         state.replicas.iter().map(|_| Some(1_000_000)).collect();
-    assert!(!balance(&View::new(state.into()), &with_busy_n1(&view, 100)).would_rebalance_help);
+    assert!(!balance(&view_of(state), &with_busy_n1(&view, 100)).would_rebalance_help);
 }
 
 #[test]

@@ -203,7 +203,7 @@ mod tests {
     use placement::NodeId;
 
     use super::*;
-    use crate::http::tests::fake::first_view;
+    use crate::test_cluster::first_view;
 
     #[test]
     fn only_host_names_that_several_nodes_have_must_be_on_all() {

@@ -1,6 +1,5 @@
 //! Tests of the cluster's health summary.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use kvapi::admin::ClusterStatus;
@@ -12,8 +11,8 @@ use kvcore::report::{AlarmReport, Reports};
 use kvcore::{ClusterId, Level, Revision};
 use placement::{NodeId, PartitionBits, ReplicationFactor, TokenPolicy, Weight};
 
-use crate::http::tests::fake::reports;
 use crate::status;
+use crate::test_cluster::{reports, view_of};
 use crate::view::View;
 
 /// A cluster of n1 to n6 in zones z1, z2, z3, z1, z2, z3.
@@ -36,7 +35,7 @@ fn six() -> View {
         now_ms: 0,
         level: Level::NEWEST,
     };
-    View::new(Arc::new(bootstrap_state(&bootstrap).unwrap()))
+    view_of(bootstrap_state(&bootstrap).unwrap())
 }
 
 fn status(view: &View, reports: &Reports) -> ClusterStatus {
@@ -94,7 +93,7 @@ fn each_situation_has_its_sentences_and_each_dead_node_its_alarm() {
 fn no_hint_ends_the_maintenance_of_a_node_that_has_left() {
     let mut state = (*six().state).clone();
     state.maintenance.insert(NodeId::from_u128(99));
-    let view = View::new(Arc::new(state));
+    let view = view_of(state);
     assert_eq!(status(&view, &reports(&view, &[])).hint, None);
 }
 
@@ -102,7 +101,7 @@ fn no_hint_ends_the_maintenance_of_a_node_that_has_left() {
 fn a_node_that_is_down_for_maintenance_is_not_treated_as_a_failure() {
     let mut state = (*six().state).clone();
     state.maintenance.insert(NodeId::from_u128(4));
-    let view = View::new(Arc::new(state));
+    let view = view_of(state);
     let hint = |down: &[u128]| status(&view, &reports(&view, down)).hint.unwrap();
     assert!(hint(&[4]).starts_with("n4 is in maintenance: when you are done, start it"));
     assert!(hint(&[2, 4]).starts_with("restart n4 and n2"));
@@ -157,7 +156,7 @@ fn a_dead_node_whose_successor_waits_is_replaced_and_others_are_restarted() {
     for (revision, command) in (2..).zip([down, successor, spare, spare_down]) {
         assert_eq!(apply(&mut state, Revision(revision), command), ClusterOutcome::Done);
     }
-    let view = View::new(Arc::new(state));
+    let view = view_of(state);
     let summarize = |down: &[u128]| {
         let status = status(&view, &reports(&view, down));
         (status.availability.now, status.hint.unwrap())
@@ -170,7 +169,7 @@ fn a_dead_node_whose_successor_waits_is_replaced_and_others_are_restarted() {
     let mut state = (*view.state).clone();
     let down = ClusterCommand::SetHealth(vec![(NodeId::from_u128(22), Health::Down)]);
     assert_eq!(apply(&mut state, Revision(9), down), ClusterOutcome::Done);
-    let view = View::new(Arc::new(state));
+    let view = view_of(state);
     let now = status(&view, &reports(&view, &[2, 22])).availability.now;
     assert!(now.contains("n2 (z2)") && now.contains("n2 (new) (z2)"), "{now}");
 }
@@ -179,7 +178,7 @@ fn a_dead_node_whose_successor_waits_is_replaced_and_others_are_restarted() {
 fn two_dead_members_with_one_name_are_named_once() {
     let mut state = (*six().state).clone();
     state.nodes.get_mut(&NodeId::from_u128(5)).unwrap().registration.name = "n2".parse().unwrap();
-    let view = View::new(Arc::new(state));
+    let view = view_of(state);
     let hint = status(&view, &reports(&view, &[2, 5])).hint.unwrap();
     assert_eq!(hint, "restart n2");
 }
@@ -191,7 +190,7 @@ fn without_a_leader_of_the_cluster_state_membership_cannot_change() {
     for (member, node) in state.group0.iter_mut().zip([1, 4, 2]) {
         member.node = NodeId::from_u128(node);
     }
-    let view = View::new(Arc::new(state));
+    let view = view_of(state);
     let status = status(&view, &reports(&view, &[1, 4]));
     assert!(!status.availability.can_change_membership && !status.availability.is_full);
     let now = &status.availability.now;
@@ -234,12 +233,12 @@ fn no_hint_restarts_a_dead_node_that_is_being_evicted() {
     let dead = NodeId::from_u128(4);
     state.draft = vec![placement::Change::Remove(dead)];
     state.nodes.get_mut(&dead).unwrap().health = Health::Down;
-    let view = View::new(Arc::new(state.clone()));
+    let view = view_of(state.clone());
     let hint = status(&view, &reports(&view, &[4])).hint;
     assert!(hint.as_deref().is_some_and(|it| it.contains("kvctl plan apply")), "{hint:?}");
 
     state.nodes.get_mut(&dead).unwrap().health = Health::Up;
-    let view = View::new(Arc::new(state));
+    let view = view_of(state);
     let hint = status(&view, &reports(&view, &[])).hint;
     assert!(hint.as_deref().is_some_and(|it| it.contains("kvctl plan clear")), "{hint:?}");
 }
