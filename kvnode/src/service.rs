@@ -35,6 +35,7 @@ use kvredis::transaction::{Scope, Transaction, Verdict};
 use placement::{Epoch, NodeId, NodeName, PartitionId};
 use thiserror::Error;
 
+use crate::admission::Ticket;
 use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
@@ -75,7 +76,8 @@ pub struct SeedErrors {
     pub any_incompatible: bool,
 }
 
-/// Reads, writes, scans and watches keys. Both frontends use it.
+/// Reads, writes, scans and watches keys. Both frontends use it. The calls that a method makes count
+/// toward its `ticket`.
 pub trait KeyService: Debug + Send + Sync + 'static {
     fn node_name(&self) -> &NodeName;
 
@@ -110,6 +112,7 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         &self,
         command: Command,
         options: RequestOptions,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>>;
 
     /// Returns whether this node leads the key, and could not complete a write within `timeout`. The caller must then
@@ -122,6 +125,7 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         &self,
         transaction: kvcore::transaction::Transaction,
         allowance: Allowance,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>>;
 
     /// Reads a key, waiting at most until the deadline.
@@ -130,6 +134,7 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         key: Bytes,
         consistency: Consistency,
         options: RequestOptions,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>>;
 
     /// Performs a linearizable read of a part of a value, and returns its Redis reply.
@@ -138,9 +143,11 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         key: Bytes,
         read: PartialRead,
         options: RequestOptions,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Reply, RequestError>> {
+        let served = self.read(key, Consistency::Linearizable, options, ticket);
         Box::pin(async move {
-            let record = self.read(key, Consistency::Linearizable, options).await?.value;
+            let record = served.await?.value;
             Ok(read.reply(record.as_ref(), self.clock_ms()))
         })
     }
@@ -151,6 +158,7 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         key: Bytes,
         wanted: Wanted,
         options: RequestOptions,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<Option<Excerpt>>, RequestError>>;
 
     /// Returns whether an operation on this key may share a call with operations on other keys. A rate
@@ -166,7 +174,12 @@ pub trait KeyService: Debug + Send + Sync + 'static {
 
     /// Reads keys that [may be grouped](KeyService::may_group), with one request to each leader. Omits
     /// the keys that need a [`KeyService::read`] of their own.
-    fn read_group(&self, _keys: Vec<Bytes>, _deadline: Instant) -> BoxFuture<'_, RecordsByKey> {
+    fn read_group(
+        &self,
+        _keys: Vec<Bytes>,
+        _deadline: Instant,
+        _ticket: &Ticket,
+    ) -> BoxFuture<'_, RecordsByKey> {
         Box::pin(async { RecordsByKey::new() })
     }
 
@@ -181,6 +194,7 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         order: ScanOrder,
         skipped: BTreeSet<PartitionId>,
         deadline: Instant,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<KeyPage, RequestError>>;
 
     /// Waits until the caller should try to take a lock. Needs feature level 17.
@@ -209,6 +223,7 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
         &self,
         transaction: Transaction,
         options: RequestOptions,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
 
     /// Runs a transaction on this node instead of a leader. Needs feature level 15.
@@ -217,6 +232,7 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
         transaction: Transaction,
         scope: Scope,
         deadline: Instant,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
 
     /// Makes one attempt to run a transaction on any keys. If the keys are in use or their values are
@@ -225,6 +241,7 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
         &self,
         transaction: Transaction,
         deadline: Instant,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
 
     /// Makes one attempt to read keys at one instant. Omits the keys for which that has failed.
@@ -232,6 +249,7 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
         &self,
         keys: Vec<Bytes>,
         deadline: Instant,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, RecordsByKey>;
 
     /// Returns whether this node leads a partition.
@@ -245,6 +263,7 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
         read: KeysRead,
         options: RequestOptions,
         response: Option<Arc<dyn ResponseBuffer>>,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Option<Vec<Reply>>, RequestError>>;
 
     /// Caches a script on this node, if it compiles.
@@ -405,6 +424,7 @@ pub trait AdminService: KeyService {
         above: Version,
         records: Vec<RestoredRecord>,
         deadline: Instant,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<(), RequestError>>;
 
     /// Makes all partitions reject client writes for `millis` milliseconds, or accept them again if

@@ -26,8 +26,8 @@ use tokio::task::yield_now;
 use self::cost::{Class, Size};
 pub use self::cost::{Cost, Kind};
 use self::queue::{Queue, Waiter};
+pub use self::ticket::Ticket;
 use self::ticket::{Activity, AdmittedRequest};
-pub use self::ticket::{Ticket, may_wait_in_outage, note_waiting, working};
 use crate::observability::clients::trace::{Phase, Timer};
 use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
 

@@ -161,8 +161,8 @@ async fn requests_for_a_sick_partition_leave_the_window_and_keep_a_share_of_the_
     let mut waiting = Vec::new();
     for _ in 0..100 {
         let ticket = admission.try_admit(None, batch(), TIMEOUT).unwrap();
-        ticket.run(async { note_waiting() }).await;
-        if ticket.run(async { may_wait_in_outage() }).await {
+        ticket.note_waiting();
+        if ticket.may_wait_in_outage() {
             waiting.push(ticket);
         }
     }
@@ -245,9 +245,10 @@ async fn a_request_counts_only_while_it_runs_or_calls_a_disk_or_a_peer() {
     let mut running = fill(&admission);
     let quota = Semaphore::new(0);
     let peer = Semaphore::new(0);
-    let mut request = Box::pin(running.pop().unwrap().run(async {
+    let ticket = running.pop().unwrap();
+    let mut request = Box::pin(ticket.run(async {
         let _share = quota.acquire().await;
-        let _working = working();
+        let _working = ticket.working();
         let _response = peer.acquire().await;
     }));
     assert!(!has_room(), "it has not started");
@@ -262,6 +263,7 @@ async fn a_request_counts_only_while_it_runs_or_calls_a_disk_or_a_peer() {
 
     peer.add_permits(1);
     request.await;
+    drop(ticket);
     let state = admission.0.state.lock();
     let latency = state.lanes[&batch().class()].latency_max(Instant::now());
     assert!(latency < BULK_DELAY, "the wait for the quota counts: {latency:?}");

@@ -1,8 +1,5 @@
 //! An admitted request's share of its window and of the memory.
 //!
-//! The ticket is the context of all calls that the request makes, so the router finds it with the free
-//! functions here. For a single request, which has no ticket, they do nothing.
-//!
 //! A request counts in its window only while it is active: it runs, or holds a [`Working`] guard for a call
 //! to a disk or a peer. Any other wait, as for a latch, a quota or a client, pauses it.
 
@@ -21,13 +18,16 @@ use super::cost::{Class, Size};
 use super::{Admission, Client};
 use crate::runtime::memory::Permit;
 
-tokio::task_local! {
-    static CURRENT: Option<Ticket>;
-}
-
 /// Counts a request, or a part of one, until its last clone is dropped.
 #[derive(Clone, Debug)]
-pub struct Ticket(Option<Arc<Part>>);
+pub struct Ticket(Grant);
+
+#[derive(Clone, Debug)]
+enum Grant {
+    None,
+    Unmetered,
+    Metered(Arc<Part>),
+}
 
 #[derive(Debug)]
 struct Part {
@@ -68,7 +68,7 @@ pin_project! {
     struct Metered<F> {
         #[pin]
         work: F,
-        request: Option<Arc<AdmittedRequest>>,
+        ticket: Ticket,
         // A task that has not started yet waits for the CPU.
         starting: Option<Working>,
     }
@@ -79,7 +79,7 @@ impl<F: Future> Future for Metered<F> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
-        let Some(request) = this.request else { return this.work.poll(context) };
+        let Some(Part { request, .. }) = this.ticket.part() else { return this.work.poll(context) };
 
         let running = this.starting.take().unwrap_or_else(|| Working::new(request));
         let polled = this.work.poll(context);
@@ -137,57 +137,49 @@ impl AdmittedRequest {
 }
 
 impl Ticket {
+    /// For a single request, which needs no admission.
+    pub const NONE: &Self = &Self(Grant::None);
     /// For the commands of a stream that run one at a time. They only wait for overloaded leaders.
-    pub const UNMETERED: Self = Self(None);
+    pub const UNMETERED: Self = Self(Grant::Unmetered);
 
     pub(super) fn new(request: Arc<AdmittedRequest>, units: usize) -> Self {
-        Self(Some(Arc::new(Part { request, units: AtomicUsize::new(units) })))
+        Self(Grant::Metered(Arc::new(Part { request, units: AtomicUsize::new(units) })))
     }
 
-    /// Returns the ticket of the request that the calling task executes.
-    #[must_use]
-    pub fn current() -> Option<Self> {
-        CURRENT.try_with(Option::clone).ok().flatten()
+    fn part(&self) -> Option<&Part> {
+        match &self.0 {
+            Grant::Metered(part) => Some(part),
+            Grant::None | Grant::Unmetered => None,
+        }
     }
 
-    /// Runs the request's work.
+    /// Runs the request's work, and pauses the request whenever the work waits without a guard.
     pub fn run<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
-        Self::run_optional(Some(self.clone()), work)
-    }
-
-    pub fn run_optional<F: Future>(
-        ticket: Option<Self>,
-        work: F,
-    ) -> impl Future<Output = F::Output> {
-        let part = ticket.as_ref().and_then(|ticket| ticket.0.as_ref());
-        let request = part.map(|part| Arc::clone(&part.request));
-        let starting = request.as_ref().map(Working::new);
-        CURRENT.scope(ticket, Metered { work, request, starting })
+        let starting = Some(self.working());
+        Metered { work, ticket: self.clone(), starting }
     }
 
     /// Moves the work of `operations` out of the `remaining` operations to a ticket of its own, which
-    /// can end or [wait](note_waiting) independently.
+    /// can end or [wait](Self::note_waiting) independently.
     #[must_use]
     pub fn split(&self, operations: usize, remaining: usize) -> Self {
-        let Some(part) = &self.0 else { return Self::UNMETERED };
+        let Some(part) = self.part() else { return self.clone() };
 
         let all = part.units.swap(0, Relaxed);
         let moved = all * operations / remaining;
         part.units.fetch_add(all - moved, Relaxed);
         Self::new(Arc::clone(&part.request), moved)
     }
-}
 
-impl Ticket {
     /// Returns a guard for a call to a disk or a peer.
     pub fn working(&self) -> Working {
-        self.0.as_ref().map_or(Working(None), |part| Working::new(&part.request))
+        self.part().map_or(Working(None), |part| Working::new(&part.request))
     }
 
     /// Takes the request out of its window for good, because its calls wait for a leader or for a lock on
     /// another node, and delay no other work. It keeps its memory.
-    fn leave_window(&self) {
-        let Some(part) = &self.0 else { return };
+    pub fn note_waiting(&self) {
+        let Some(part) = self.part() else { return };
         let AdmittedRequest { admission, class, id, .. } = &*part.request;
 
         let units = part.units.swap(0, Relaxed);
@@ -195,48 +187,40 @@ impl Ticket {
             admission.update(*class, |lane| lane.window.remove(*id, units));
         }
     }
+
+    /// Returns whether the request's memory fits in the share for unavailable partitions.
+    #[must_use]
+    pub fn may_wait_in_outage(&self) -> bool {
+        let Some(part) = self.part() else { return true };
+        let AdmittedRequest { admission, memory, outage_memory, .. } = &*part.request;
+
+        outage_memory
+            .get_or_init(|| admission.0.outage_memory.try_reserve(memory.bytes()))
+            .is_some()
+    }
 }
 
 impl routing::Ticket for Ticket {
     fn is_admitted(&self) -> bool {
-        true
+        !matches!(self.0, Grant::None)
     }
 
     /// An earlier retry would only repeat work that is still queued.
     fn time_allowed(&self) -> Duration {
-        self.0.as_ref().map_or(Duration::ZERO, |part| part.request.time_allowed)
+        self.part().map_or(Duration::ZERO, |part| part.request.time_allowed)
     }
 
     fn note_lock_wait(&self) {
-        self.leave_window();
+        self.note_waiting();
     }
 
     /// Bulk work keeps counting: all that was admitted in its place would otherwise reach the new leader at
     /// the same time.
     fn note_election(&self) {
-        if self.0.as_ref().is_some_and(|part| part.request.class.size <= Size::Small) {
-            self.leave_window();
+        if self.part().is_some_and(|part| part.request.class.size <= Size::Small) {
+            self.note_waiting();
         }
     }
-}
-
-/// Calls [`Ticket::working`] for the current request.
-pub fn working() -> Working {
-    Ticket::current().map_or(Working(None), |ticket| ticket.working())
-}
-
-/// Takes the current request out of its window for good.
-pub fn note_waiting() {
-    Ticket::current().iter().for_each(Ticket::leave_window);
-}
-
-/// Returns whether the current request's memory fits in the share for unavailable partitions.
-#[must_use]
-pub fn may_wait_in_outage() -> bool {
-    let Some(Ticket(Some(part))) = Ticket::current() else { return true };
-    let AdmittedRequest { admission, memory, outage_memory, .. } = &*part.request;
-
-    outage_memory.get_or_init(|| admission.0.outage_memory.try_reserve(memory.bytes())).is_some()
 }
 
 impl Drop for Part {

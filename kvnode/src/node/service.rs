@@ -30,6 +30,7 @@ use kvredis::operation::PartialRead;
 use placement::{NodeId, NodeName, PartitionId};
 
 use super::Node;
+use crate::admission::Ticket;
 use crate::control::registration::RegistrationState;
 use crate::node;
 use crate::observability::clients::trace::{Phase, Timer};
@@ -91,10 +92,12 @@ impl KeyService for NodeService {
         &self,
         command: Command,
         options: RequestOptions,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
+        let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
             self.node.limiter().admit_command(&command)?;
-            self.node.router().write(command, options).await
+            router.write(command, options).await
         })
     }
 
@@ -107,10 +110,12 @@ impl KeyService for NodeService {
         &self,
         transaction: Transaction,
         allowance: Allowance,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
+        let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
             self.node.limiter().admit_writes(&transaction.writes)?;
-            self.node.router.execute_transaction(transaction, &allowance).await
+            router.execute_transaction(transaction, &allowance).await
         })
     }
 
@@ -119,10 +124,12 @@ impl KeyService for NodeService {
         key: Bytes,
         consistency: Consistency,
         options: RequestOptions,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>> {
+        let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
             self.node.limiter().admit([(&key[..], Access::Read)].into_iter())?;
-            self.node.router().read(key, consistency, options).await
+            router.read(key, consistency, options).await
         })
     }
 
@@ -131,10 +138,12 @@ impl KeyService for NodeService {
         key: Bytes,
         read: PartialRead,
         options: RequestOptions,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Reply, RequestError>> {
+        let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
             self.node.limiter().admit([(&key[..], Access::Read)].into_iter())?;
-            self.node.router().read_part(key, read, options).await
+            router.read_part(key, read, options).await
         })
     }
 
@@ -143,10 +152,12 @@ impl KeyService for NodeService {
         key: Bytes,
         wanted: Wanted,
         options: RequestOptions,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<Option<Excerpt>>, RequestError>> {
+        let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
             self.node.limiter().admit([(&key[..], Access::Read)].into_iter())?;
-            self.node.router().read_excerpt(key, wanted, options).await
+            router.read_excerpt(key, wanted, options).await
         })
     }
 
@@ -158,8 +169,14 @@ impl KeyService for NodeService {
         self.node.router().is_failing(key)
     }
 
-    fn read_group(&self, keys: Vec<Bytes>, deadline: Instant) -> BoxFuture<'_, RecordsByKey> {
-        Box::pin(self.node.router().read_group(keys, deadline))
+    fn read_group(
+        &self,
+        keys: Vec<Bytes>,
+        deadline: Instant,
+        ticket: &Ticket,
+    ) -> BoxFuture<'_, RecordsByKey> {
+        let router = self.node.router().with_ticket(ticket);
+        Box::pin(async move { router.read_group(keys, deadline).await })
     }
 
     fn refund_read(&self, key: &[u8]) {
@@ -172,7 +189,9 @@ impl KeyService for NodeService {
         order: ScanOrder,
         skipped: BTreeSet<PartitionId>,
         deadline: Instant,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<KeyPage, RequestError>> {
+        let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
             // Each page counts against the limits of its prefix, and each key against any further
             // limits that match it.
@@ -180,7 +199,7 @@ impl KeyService for NodeService {
             let prefix = range.prefix.clone();
             limiter.admit([(&prefix[..], Access::Read)].into_iter())?;
             let _timer = Timer::start(Phase::Reading);
-            let page = self.node.router().scan(range, order, &skipped, deadline).await?;
+            let page = router.scan(range, order, &skipped, deadline).await?;
             let keys = page.records.iter().map(|(key, _)| &key[..]);
             limiter.admit_listed(&prefix, keys)?;
             Ok(page)
@@ -380,8 +399,10 @@ impl AdminService for NodeService {
         above: Version,
         records: Vec<RestoredRecord>,
         deadline: Instant,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<(), RequestError>> {
-        Box::pin(async move { self.node.router().restore(above, records, deadline).await })
+        let router = self.node.router().with_ticket(ticket);
+        Box::pin(async move { router.restore(above, records, deadline).await })
     }
 
     fn stop_recording(&self, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>> {

@@ -13,6 +13,7 @@ use kvredis::transaction::{Scope, Transaction, Verdict};
 use placement::PartitionId;
 
 use super::Node;
+use crate::admission::Ticket;
 use crate::rate_limits::Access;
 use crate::router::{RecordsByKey, RequestOptions};
 use crate::rpc::error::RequestError;
@@ -27,8 +28,10 @@ impl TransactionService for Node {
         &self,
         transaction: Transaction,
         options: RequestOptions,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>> {
-        Box::pin(self.router().transact(transaction, options))
+        let router = self.router().with_ticket(ticket);
+        Box::pin(async move { router.transact(transaction, options).await })
     }
 
     fn transact_here(
@@ -36,24 +39,30 @@ impl TransactionService for Node {
         transaction: Transaction,
         scope: Scope,
         deadline: Instant,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>> {
-        Box::pin(self.router().transact_here(transaction, scope, deadline))
+        let router = self.router().with_ticket(ticket);
+        Box::pin(async move { router.transact_here(transaction, scope, deadline).await })
     }
 
     fn transact_once(
         &self,
         transaction: Transaction,
         deadline: Instant,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>> {
-        Box::pin(self.router().transact_once(transaction, deadline))
+        let router = self.router().with_ticket(ticket);
+        Box::pin(async move { router.transact_once(transaction, deadline).await })
     }
 
     fn read_at_one_instant(
         &self,
         keys: Vec<Bytes>,
         deadline: Instant,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, RecordsByKey> {
-        Box::pin(self.router().read_at_one_instant(keys, deadline))
+        let router = self.router().with_ticket(ticket);
+        Box::pin(async move { router.read_at_one_instant(keys, deadline).await })
     }
 
     fn leads(&self, partition: PartitionId) -> bool {
@@ -65,10 +74,12 @@ impl TransactionService for Node {
         read: KeysRead,
         options: RequestOptions,
         response: Option<Arc<dyn ResponseBuffer>>,
+        ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Option<Vec<Reply>>, RequestError>> {
+        let router = self.router().with_ticket(ticket);
         Box::pin(async move {
             self.limiter().admit(read.keys.iter().map(|key| (&key[..], Access::Read)))?;
-            self.router().read_keys(read, options, response).await
+            router.read_keys(read, options, response).await
         })
     }
 

@@ -13,6 +13,7 @@ use super::multi_key::MultiKey;
 use super::serve::RedisServer;
 use super::session::Session;
 use super::transactions::Transactions;
+use crate::admission::Ticket;
 use crate::frontend::auth::Caller;
 use crate::frontend::quotas::Quotas;
 use crate::runtime::memory::Permit;
@@ -21,6 +22,7 @@ use crate::runtime::memory::Permit;
 pub struct Commands<'a> {
     pub server: &'a RedisServer,
     pub caller: &'a Caller,
+    pub ticket: &'a Ticket,
     pub quotas: &'a Quotas,
     pub session: &'a mut Session,
     /// The memory that the command has reserved for its reply.
@@ -62,17 +64,17 @@ impl Transactions<'_> {
         if is_hash_write || (operation.writes_by_type() && self.require_level().is_ok()) {
             return Box::pin(self.run_one(Call::Key(operation), step)).await;
         }
-        Keys::new(frontend, self.caller).execute_one(operation).await
+        Keys::new(frontend, self.caller, self.ticket).execute_one(operation).await
     }
 }
 
 impl<'a> Commands<'a> {
     pub fn keys(&self) -> Keys<'a> {
-        Keys::new(&self.server.frontend, self.caller)
+        Keys::new(&self.server.frontend, self.caller, self.ticket)
     }
 
     pub fn transactions(&self) -> Transactions<'a> {
-        Transactions { server: self.server, caller: self.caller }
+        Transactions { server: self.server, caller: self.caller, ticket: self.ticket }
     }
 
     /// Executes a command. The futures are boxed so that frequent commands do not pay for the size

@@ -287,7 +287,7 @@ impl Connection {
         if let Some(current) = call.as_ref().ok().and_then(Call::single_operation)
             && let Some(group) = self.next_group(current, &caller)
         {
-            let client = Transactions { server, caller: &caller };
+            let client = Transactions { server, caller: &caller, ticket: Ticket::NONE };
             if Box::pin(self.execute_group(group, current, &words, client)).await {
                 return self.flush_if_full().await;
             }
@@ -304,17 +304,24 @@ impl Connection {
         let cost = call.as_ref().ok().and_then(|call| self.cost_of(call, &words));
         let (call, ticket) = match (call, cost) {
             (Ok(call), Some(cost)) => match Box::pin(self.admit(call, &words, cost)).await {
-                Ok((call, ticket)) => (Ok(call), Some(ticket)),
-                Err(error) => (Err(error), None),
+                Ok((call, ticket)) => (Ok(call), ticket),
+                Err(error) => (Err(error), Ticket::NONE.clone()),
             },
-            (call, _) => (call, self.is_pipelined().then_some(Ticket::UNMETERED)),
+            (call, _) if self.is_pipelined() => (call, Ticket::UNMETERED),
+            (call, _) => (call, Ticket::NONE.clone()),
         };
 
         let session = &mut self.session;
         let mut reserved = None;
         let reply_memory = &mut reserved;
-        let mut commands =
-            Commands { server, caller: &caller, quotas: &quotas, session, reply_memory };
+        let mut commands = Commands {
+            server,
+            caller: &caller,
+            ticket: &ticket,
+            quotas: &quotas,
+            session,
+            reply_memory,
+        };
         let reply = match (commands.queue(&words), call) {
             (Some(reply), _) => {
                 operation = RedisOperation::Other;
@@ -329,7 +336,7 @@ impl Connection {
                 let reads = run.len() - writes;
                 self.pipelines_writes |= writes > 0;
 
-                let client = Transactions { server, caller: &caller };
+                let client = Transactions { server, caller: &caller, ticket: Ticket::NONE };
                 let result = Box::pin(self.execute_run(run, client, &quotas)).await;
 
                 let counts = [(RedisOperation::Write, writes), (RedisOperation::Read, reads)];
@@ -339,11 +346,13 @@ impl Connection {
             (None, Ok(call)) => {
                 self.running = 1;
                 let executed = pin!(commands.execute(call, words));
-                let reply = self.socket.during(pin!(Ticket::run_optional(ticket, executed))).await;
+                let reply = self.socket.during(pin!(ticket.run(executed))).await;
                 self.running = 0;
                 reply.unwrap_or_else(|error| error)
             }
         };
+        // The reply may wait for the client.
+        drop(ticket);
 
         self.note_finished(&caller, &name, &[(operation, 1)], started);
         if !is_anonymous && let Some(reason) = rejection::reason(&reply) {
@@ -377,6 +386,7 @@ impl Connection {
         let mut run = Run::new(commands);
         while self.running > 0 {
             let ticket = self.admit_round(&run).await;
+            let client = Transactions { ticket: &ticket, ..client };
             self.socket.during(pin!(ticket.run(run.round(client, quotas)))).await;
             drop(ticket);
 

@@ -17,7 +17,7 @@ impl Transactions<'_> {
         kind: GroupKind,
         commands: Vec<PipelinedCommand>,
     ) -> Vec<Reply> {
-        let keys = Keys::new(&self.server.frontend, self.caller);
+        let keys = Keys::new(&self.server.frontend, self.caller, self.ticket);
 
         // The token may have changed since the group was planned.
         if commands.iter().any(|(operation, _)| keys.require_operation(operation).is_err()) {
@@ -34,8 +34,11 @@ impl Transactions<'_> {
 
     async fn read_group(self, keys: &Keys<'_>, commands: Vec<PipelinedCommand>) -> Vec<Reply> {
         let wanted = commands.iter().map(|(operation, _)| operation.key.clone()).collect();
-        let records =
-            self.server.transactions.read_at_one_instant(wanted, keys.options.deadline).await;
+        let records = self
+            .server
+            .transactions
+            .read_at_one_instant(wanted, keys.options.deadline, self.ticket)
+            .await;
 
         let context = keys.context();
         let mut replies = Vec::with_capacity(commands.len());
@@ -73,9 +76,9 @@ impl Transactions<'_> {
 
         let service = &self.server.transactions;
         let verdict = if kind == GroupKind::OneTag {
-            service.transact(transaction, keys.options).await
+            service.transact(transaction, keys.options, self.ticket).await
         } else {
-            service.transact_once(transaction, keys.options.deadline).await
+            service.transact_once(transaction, keys.options.deadline, self.ticket).await
         };
 
         match verdict {

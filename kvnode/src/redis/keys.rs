@@ -20,6 +20,7 @@ use super::errors::{
     api_error_reply, is_overloaded, merge_parts, no_reply_memory, request_error_reply,
     unexpected_result,
 };
+use crate::admission::Ticket;
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::quotas::Quotas;
 use crate::frontend::response_memory::ResponseMemory;
@@ -33,18 +34,19 @@ use crate::runtime::memory::Permit;
 /// The maximum number of parts of a split command that are written concurrently.
 pub const CONCURRENT_PARTS_MAX: usize = 128;
 
-/// Access to keys for one command, with its caller and deadline.
+/// Access to keys for one command, with its caller, deadline and ticket.
 pub struct Keys<'a> {
     pub frontend: &'a Frontend,
     pub caller: &'a Caller,
     pub options: RequestOptions,
+    pub ticket: &'a Ticket,
 }
 
 impl<'a> Keys<'a> {
     /// Starts the request timeout of a command.
-    pub fn new(frontend: &'a Frontend, caller: &'a Caller) -> Self {
+    pub fn new(frontend: &'a Frontend, caller: &'a Caller, ticket: &'a Ticket) -> Self {
         let deadline = Instant::now() + frontend.limits().request_timeout;
-        Self { frontend, caller, options: RequestOptions { direct: false, deadline } }
+        Self { frontend, caller, options: RequestOptions { direct: false, deadline }, ticket }
     }
 
     pub fn context(&self) -> Context {
@@ -104,8 +106,12 @@ impl<'a> Keys<'a> {
 
     async fn resume(&self, operation: &Operation, event: Event) -> Result<Reply, Reply> {
         if let Some(read) = PartialRead::of(&operation.kind) {
-            let reply =
-                self.frontend.service().read_part(operation.key.clone(), read, self.options);
+            let reply = self.frontend.service().read_part(
+                operation.key.clone(),
+                read,
+                self.options,
+                self.ticket,
+            );
             return reply.await.map_err(|error| request_error_reply(self.frontend, error));
         }
 
@@ -141,21 +147,25 @@ impl<'a> Keys<'a> {
 
     /// Performs a linearizable read.
     pub async fn read(&self, key: Bytes) -> Result<Option<Record>, Reply> {
-        let served = self.frontend.service().read(key, Consistency::Linearizable, self.options);
+        let served =
+            self.frontend.service().read(key, Consistency::Linearizable, self.options, self.ticket);
         Ok(served.await.map_err(|error| request_error_reply(self.frontend, error))?.value)
     }
 
     /// Like [`Keys::read`], but the value may be left out.
     pub async fn read_metadata(&self, key: Bytes) -> Result<Option<Record>, Reply> {
-        let served =
-            self.frontend.service().read_excerpt(key, Wanted::METADATA, self.options).await;
+        let served = self
+            .frontend
+            .service()
+            .read_excerpt(key, Wanted::METADATA, self.options, self.ticket)
+            .await;
         let served = served.map_err(|error| request_error_reply(self.frontend, error))?;
         Ok(served.value.map(|excerpt| excerpt.record))
     }
 
     /// Executes a write, without checking the caller's access.
     pub async fn write(&self, command: Command) -> Result<WriteOutcome, Reply> {
-        let served = self.frontend.service().write(command, self.options).await;
+        let served = self.frontend.service().write(command, self.options, self.ticket).await;
         Ok(served.map_err(|error| request_error_reply(self.frontend, error))?.value)
     }
 
@@ -166,8 +176,11 @@ impl<'a> Keys<'a> {
             return self.write(Command::Batch(writes)).await;
         }
         let transaction = Transaction { writes, idempotency_key: None };
-        let served =
-            self.frontend.service().execute_transaction(transaction, self.options.deadline.into());
+        let served = self.frontend.service().execute_transaction(
+            transaction,
+            self.options.deadline.into(),
+            self.ticket,
+        );
         Ok(served.await.map_err(|error| request_error_reply(self.frontend, error))?.value)
     }
 
@@ -235,7 +248,9 @@ impl<'a> Keys<'a> {
             _ => cross_tag.require_split()?,
         }
         let write = |pairs| async move {
-            Self::new(self.frontend, self.caller).batch(MultiSet { pairs, only_new }).await
+            Self::new(self.frontend, self.caller, self.ticket)
+                .batch(MultiSet { pairs, only_new })
+                .await
         };
         let results = stream::iter(parts.into_values().map(write)).buffered(CONCURRENT_PARTS_MAX);
         merge_parts(results.collect().await)?.pop().ok_or_else(unexpected_result)
@@ -301,7 +316,7 @@ mod tests {
         for (second, is_allowed) in [("{t}a2", true), ("{t}b", false)] {
             let pairs = vec![("{t}a1".into(), "v".into()), (second.into(), "v".into())];
             let (keys, multi_set) =
-                (Keys::new(&frontend, &caller), MultiSet { pairs, only_new: false });
+                (Keys::new(&frontend, &caller, Ticket::NONE), MultiSet { pairs, only_new: false });
             let reply = keys.multi_set(multi_set, CrossTag::Reject).await;
             assert_eq!(reply.is_ok(), is_allowed, "{second}: {reply:?}");
         }

@@ -16,7 +16,7 @@ use kvredis::{Database, Operation, Reply, Scan, glob, hash};
 use super::errors::{api_error_reply, in_pipeline, request_error_reply};
 use super::keys::{CONCURRENT_PARTS_MAX, Keys};
 use super::serve::RedisServer;
-use crate::admission::Cost;
+use crate::admission::{Cost, Ticket};
 use crate::frontend::auth::{Caller, Permission};
 use crate::observability::clients::trace;
 
@@ -118,7 +118,7 @@ impl Keyspace<'_> {
         let mut after = None;
         loop {
             // Each page gets a new request timeout.
-            self.keys = Keys::new(self.keys.frontend, self.keys.caller);
+            self.keys = Keys::new(self.keys.frontend, self.keys.caller, self.keys.ticket);
             let Page { names, last } = self.page(&full_scan(None), after).await?;
             let keys = &self.keys;
             let database = self.database;
@@ -154,7 +154,10 @@ impl Keyspace<'_> {
         };
         let order = ScanOrder::Partition;
         let deadline = self.keys.options.deadline;
-        let listed = frontend.service().list(range, order, Default::default(), deadline).await;
+        let listed = frontend
+            .service()
+            .list(range, order, Default::default(), deadline, self.keys.ticket)
+            .await;
         let page = listed.map_err(|error| request_error_reply(frontend, error))?;
         let last = page.records.last().filter(|_| page.more).map(|(key, _)| key.clone());
         let mut names = Vec::new();
@@ -184,15 +187,15 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
         let databases = Database::with_prefixes().filter(|_| has_databases);
         databases.map(Database::prefix).filter(is_readable).collect()
     };
-    let deadline = Keys::new(frontend, caller).options.deadline;
+    let keys = Keys::new(frontend, caller, Ticket::NONE);
+    let deadline = keys.options.deadline;
     let now_ms = frontend.service().clock_ms();
 
     let admitted =
         frontend.admit(caller, Cost::of_listing(PAGE_KEYS_MAX, 1), Instant::now(), deadline);
     let ticket = admitted.await.map_err(api_error_reply)?;
 
-    let ignores_versions =
-        Keys::new(frontend, caller).context().level >= Level::SCANS_WITHOUT_VERSIONS;
+    let ignores_versions = keys.context().level >= Level::SCANS_WITHOUT_VERSIONS;
     let mut counts = KeyCounts::default();
     for prefix in prefixes {
         let keys_max = PAGE_KEYS_MAX;
@@ -207,8 +210,13 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
         };
         loop {
             let order = ScanOrder::Partition;
-            let listed =
-                frontend.service().list(range.clone(), order, Default::default(), deadline);
+            let listed = frontend.service().list(
+                range.clone(),
+                order,
+                Default::default(),
+                deadline,
+                &ticket,
+            );
             let page =
                 ticket.run(listed).await.map_err(|error| request_error_reply(frontend, error))?;
             for (key, record) in &page.records {

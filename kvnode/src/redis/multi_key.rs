@@ -154,8 +154,12 @@ impl MultiKey<'_> {
                 Ok(vec![self.keys.execute_unchecked(operation.clone()).await?])
             }
             PartRequest::Read(read) => {
-                let replies =
-                    self.server.transactions.read_keys(read.clone(), self.keys.options, response);
+                let replies = self.server.transactions.read_keys(
+                    read.clone(),
+                    self.keys.options,
+                    response,
+                    self.keys.ticket,
+                );
                 let replies = replies
                     .await
                     .map_err(|error| request_error_reply(self.keys.frontend, error))?;

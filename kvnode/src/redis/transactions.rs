@@ -12,6 +12,7 @@ use kvredis::{Call, Reply, strings};
 use super::errors::{api_error_reply, merge_parts, request_error_reply, unexpected_result};
 use super::keys::{CONCURRENT_PARTS_MAX, Keys};
 use super::serve::RedisServer;
+use crate::admission::Ticket;
 use crate::frontend::auth::{Caller, Permission};
 use crate::rate_limits::Access;
 use crate::replica::sizes::check_key;
@@ -21,6 +22,7 @@ use crate::replica::sizes::check_key;
 pub struct Transactions<'a> {
     pub server: &'a RedisServer,
     pub caller: &'a Caller,
+    pub ticket: &'a Ticket,
 }
 
 impl Transactions<'_> {
@@ -127,12 +129,14 @@ impl Transactions<'_> {
         self.caller.require(Permission::AnyToken).map_err(api_error_reply)?;
         transaction.scopes = self.caller.token().map(|(_, token)| token.scopes.clone());
 
-        let options = Keys::new(frontend, self.caller).options;
+        let options = Keys::new(frontend, self.caller, self.ticket).options;
         let failed = |error| request_error_reply(frontend, error);
         let mut verdict = match scope {
-            Scope::OneTag => service.transact(transaction.clone(), options).await,
+            Scope::OneTag => service.transact(transaction.clone(), options, self.ticket).await,
             Scope::AnyKeys => {
-                service.transact_here(transaction.clone(), scope, options.deadline).await
+                service
+                    .transact_here(transaction.clone(), scope, options.deadline, self.ticket)
+                    .await
             }
         };
 
@@ -153,11 +157,13 @@ impl Transactions<'_> {
                         .admit(&[(&key, Access::Read), (&key, Access::Write)])
                         .map_err(failed)?;
                     transaction.anchor = Some(key);
-                    verdict = service.transact(transaction.clone(), options).await;
+                    verdict = service.transact(transaction.clone(), options, self.ticket).await;
                     continue;
                 }
             };
-            verdict = service.transact_here(transaction.clone(), scope, options.deadline).await;
+            verdict = service
+                .transact_here(transaction.clone(), scope, options.deadline, self.ticket)
+                .await;
         }
     }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::admission::{self, Cost};
+use crate::admission::{Cost, Ticket};
 
 /// The key hashes of the small transactions that count as load.
 #[derive(Debug, Default)]
@@ -22,9 +22,10 @@ pub(super) struct KeysInUse<'a> {
 }
 
 impl Conflicts {
-    /// Records the start of the current request's transaction.
+    /// Records the start of a request's transaction.
     pub fn begin<'k>(
         &self,
+        ticket: &Ticket,
         keys: impl ExactSizeIterator<Item = &'k Bytes>,
     ) -> Option<KeysInUse<'_>> {
         if keys.len() > Cost::SMALL_MAX {
@@ -35,7 +36,7 @@ impl Conflicts {
         let mut in_use = self.0.lock();
         if hashes.iter().any(|hash| in_use.contains(hash)) {
             drop(in_use);
-            admission::note_waiting();
+            ticket.note_waiting();
             return None;
         }
 

@@ -59,7 +59,7 @@ impl Router {
     ) -> Result<Served<WriteOutcome>, RequestError> {
         let began = Instant::now();
         let keys = transaction.writes.iter().map(|write| &write.key);
-        let _in_use = self.coordination.conflicts.begin(keys);
+        let _in_use = self.coordination.conflicts.begin(&self.ticket, keys);
 
         let served = self.execute_checked(transaction, allowance).await;
         let served = served.map_err(|error| self.blame_deadline(error, began, allowance.deadline));

@@ -31,7 +31,6 @@ use self::read_set::{OutOfMemory, ReadSet};
 use super::grouped_reads::records_of;
 use super::route::BACKOFF;
 use super::{Consistency, RequestOptions, Router};
-use crate::admission;
 use crate::replica::transactions::{Evaluation, RemoteSource};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
@@ -94,7 +93,7 @@ impl Router {
         deadline: Instant,
     ) -> Result<Verdict, RequestError> {
         let mut run = Run::new(self, transaction, scope, deadline);
-        let _in_use = self.coordination.conflicts.begin(run.to_read.iter());
+        let _in_use = self.coordination.conflicts.begin(&self.ticket, run.to_read.iter());
 
         let cutoff = clock::cutoff(deadline);
         let mut backoff = BACKOFF;
@@ -294,7 +293,7 @@ impl<'a> Run<'a> {
     /// Runs the commands, and serves their reads of keys that were not expected.
     async fn evaluate(&mut self) -> Result<Evaluation, Setback> {
         let router = self.router;
-        let _working = admission::working();
+        let _working = router.ticket.working();
         let (requests, mut requested) = mpsc::unbounded_channel();
         let source = RemoteSource { known: Arc::new(self.reads.records().clone()), requests };
         let transaction = Arc::clone(&self.transaction);

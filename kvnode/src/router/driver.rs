@@ -15,7 +15,6 @@ use tokio::runtime::Handle;
 use super::request::{Request, Write};
 use super::snapshots::IsUncommitted;
 use super::{RequestOptions, Router};
-use crate::admission::Ticket;
 use crate::observability::clients::trace;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::PeerRequest;
@@ -107,7 +106,7 @@ impl Cluster for Router {
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         // A guard that is dropped while the node stops has no runtime.
         if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(Ticket::run_optional(Ticket::current(), trace::propagate(task)));
+            runtime.spawn(self.ticket.run(trace::propagate(task)));
         }
     }
 
@@ -116,7 +115,7 @@ impl Cluster for Router {
     }
 
     fn admit_waiting(&self, bytes: usize) -> Option<Permit> {
-        self.outages.try_wait(bytes)
+        self.outages.try_wait(&self.ticket, bytes)
     }
 
     fn spare_memory(&self, bytes: usize) -> Option<Permit> {

@@ -34,6 +34,8 @@ mod unresponsive;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -44,13 +46,14 @@ use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::readiness::{self, LocalGroup};
 use kvcore::health::Sickness;
 use kvcore::partition::{Command, Record, WriteOutcome};
+use kvcore::routing::Ticket as _;
 use kvcore::routing::reads::{self, ReadResult};
 use kvcore::settings::ELECTION_TIMEOUT;
 use kvcore::{GroupId, LogIndex};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Placement};
 use tokio::sync::Semaphore;
 
-use crate::admission;
+use crate::admission::Ticket;
 use crate::identity::local::LocalNode;
 use crate::rate_limits::RatesByPrefix;
 use crate::replica::reads::ReadResponse;
@@ -98,6 +101,14 @@ pub struct Located {
 /// Executes key requests on this node, or forwards them to the leader.
 #[derive(Debug)]
 pub struct Router {
+    state: Arc<RouterState>,
+    /// The admission of the request for which this router makes its calls.
+    ticket: Ticket,
+}
+
+/// What all requests of a node share.
+#[derive(Debug)]
+pub struct RouterState {
     node: LocalNode,
     store: LocalStore,
     peers: Peers,
@@ -125,6 +136,14 @@ pub struct Router {
     was_ready: AtomicBool,
 }
 
+impl Deref for Router {
+    type Target = RouterState;
+
+    fn deref(&self) -> &RouterState {
+        &self.state
+    }
+}
+
 impl Router {
     pub(crate) fn new(node: LocalNode, store: LocalStore, peers: Peers) -> Self {
         let hints = LeaderHints::default();
@@ -136,7 +155,7 @@ impl Router {
         let readers = Arc::new(Semaphore::new(backup::READERS_MAX));
         let snapshots = Arc::new(Semaphore::new(backup::SNAPSHOTS_MAX));
         let outages = Outages::new(store.core.memory());
-        Self {
+        let state = RouterState {
             node,
             store,
             peers,
@@ -154,7 +173,16 @@ impl Router {
             coordination: Coordination::default(),
             cutting: tokio::sync::Mutex::default(),
             was_ready: AtomicBool::new(false),
+        };
+        Self { state: Arc::new(state), ticket: Ticket::NONE.clone() }
+    }
+
+    /// Returns a router whose calls, including those of its background tasks, count toward `ticket`.
+    pub(crate) fn with_ticket(self: &Arc<Self>, ticket: &Ticket) -> Cow<'_, Arc<Self>> {
+        if !ticket.is_admitted() {
+            return Cow::Borrowed(self);
         }
+        Cow::Owned(Arc::new(Self { state: Arc::clone(&self.state), ticket: ticket.clone() }))
     }
 
     /// Executes a client write on the leader of the key's partition.
@@ -188,7 +216,7 @@ impl Router {
             Some(stored) => (stored, self.node.id()),
             None if !options.direct && consistency == Consistency::Linearizable => {
                 // Box the slow paths, to keep the future small for reads served from memory.
-                let _working = admission::working();
+                let _working = self.ticket.working();
                 let (record, node) =
                     Box::pin(reads::read(self, partition, &key, options.deadline)).await?;
                 (ReadResponse { record, staleness_ms: None }, node)
@@ -356,7 +384,7 @@ impl Router {
             (Some(response), _) => response,
             // The value is not in memory, but the local disk is still closer than another node.
             (None, Consistency::Stale) => {
-                let _working = admission::working();
+                let _working = self.ticket.working();
                 Box::pin(self.store.read(partition, key, consistency, options.deadline)).await
             }
             (None, Consistency::Linearizable) => return None,

@@ -77,7 +77,7 @@ impl Router {
         read: &KeysRead,
         allowance: &Allowance,
     ) -> Result<Option<Vec<Reply>>, RequestError> {
-        let _in_use = self.coordination.conflicts.begin(read.keys.iter());
+        let _in_use = self.coordination.conflicts.begin(&self.ticket, read.keys.iter());
         let get = |key: &Bytes| Write {
             key: key.clone(),
             action: Action::Read,

@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout_at};
 use super::Router;
 use super::coalesce::Coalesced;
 use super::route::{ATTEMPT_TIMEOUT, no_leader};
-use crate::admission;
+use crate::admission::Ticket;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
@@ -72,14 +72,14 @@ impl Outages {
         }
     }
 
-    /// Returns the permit for the current request, with a payload of `bytes`, to keep waiting.
-    pub fn try_wait(&self, bytes: usize) -> Option<Permit> {
+    /// Returns the permit for a request, with a payload of `bytes`, to keep waiting.
+    pub fn try_wait(&self, ticket: &Ticket, bytes: usize) -> Option<Permit> {
         let permit = self.waiting.try_reserve(REQUEST_BYTES + bytes)?;
-        if !admission::may_wait_in_outage() {
+        if !ticket.may_wait_in_outage() {
             return None;
         }
 
-        admission::note_waiting();
+        ticket.note_waiting();
         Some(permit)
     }
 }
@@ -155,7 +155,7 @@ impl Router {
         bytes: usize,
         deadline: Instant,
     ) -> Result<Option<Permit>, RequestError> {
-        let permit = self.outages.try_wait(bytes);
+        let permit = self.outages.try_wait(&self.ticket, bytes);
         if permit.is_none() {
             self.require_leader(partition, deadline).await?;
         }
@@ -258,7 +258,7 @@ impl Router {
             while self.leads(node, partition, ATTEMPT_TIMEOUT).await {
                 sleep(self.node.view().scaled(ATTEMPT_TIMEOUT)).await;
             }
-            if let Some(_permit) = self.outages.try_wait(bytes) {
+            if let Some(_permit) = self.outages.try_wait(&self.ticket, bytes) {
                 pending::<()>().await;
             }
         };

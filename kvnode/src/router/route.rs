@@ -16,7 +16,6 @@ use retry::Backoff;
 
 use super::request::Request;
 use super::{RequestOptions, Router};
-use crate::admission::Ticket;
 use crate::observability::clients::trace::{Phase, Timer};
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::PeerRequest;
@@ -32,12 +31,11 @@ impl Router {
         request: Q,
         options: RequestOptions,
     ) -> Result<(Q::Response, NodeId), RequestError> {
-        let ticket = Ticket::current();
-        let _working = ticket.as_ref().map(Ticket::working);
+        let _working = self.ticket.working();
         let policy = request.policy();
 
         let call = |attempt| self.attempt(&request, policy, attempt);
-        let routed = routing::route(self, &ticket, (group, policy), options, call).await;
+        let routed = routing::route(self, &self.ticket, (group, policy), options, call).await;
         routed.map_err(|error| self.request_error(group, &request, error))
     }
 

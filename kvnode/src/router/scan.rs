@@ -20,7 +20,6 @@ use tokio::time::{sleep, sleep_until, timeout_at};
 
 use super::Router;
 use super::route::{ATTEMPT_TIMEOUT, BACKOFF, no_leader};
-use crate::admission;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::clock::halfway_to;
@@ -115,7 +114,7 @@ impl Router {
                 // Wait without a permit, because the lock may stay for a long time.
                 Err(RequestError::Locked { partition, is_overdue }) => {
                     let retry_at = wait.next_attempt(self, (partition, is_overdue), 0, deadline)?;
-                    admission::note_waiting();
+                    self.ticket.note_waiting();
                     sleep_until(retry_at.into()).await;
                 }
                 page => return page,
@@ -130,7 +129,7 @@ impl Router {
         skipped: &BTreeSet<PartitionId>,
         deadline: Instant,
     ) -> Result<KeyPage, RequestError> {
-        let _working = admission::working();
+        let _working = self.ticket.working();
         let pool = self.store.core.memory().pool(Purpose::Scans);
         for (permits, is_large) in [(&self.scans, false), (&self.large_scans, true)] {
             let is_contended = is_large || permits.available_permits() == 0;
@@ -243,7 +242,7 @@ impl Router {
             }
 
             if needs_backoff {
-                admission::Ticket::current().note_election();
+                self.ticket.note_election();
                 sleep(backoff.next_delay()).await;
             }
 

@@ -19,7 +19,6 @@ use tokio::task::JoinSet;
 
 use super::Router;
 use super::request::Request;
-use crate::admission;
 use crate::observability::clients::trace::{Phase, Timer};
 use crate::replica::serve::HomeQuery;
 use crate::replica::store::LocalStore;
@@ -123,7 +122,7 @@ impl Router {
             return responses;
         }
 
-        let _working = admission::working();
+        let _working = self.ticket.working();
         let read = |(node, indexes): (NodeId, Vec<usize>)| {
             let batch = indexes.iter().map(|index| requests[*index].clone()).collect();
             async move { (indexes, self.read_on(node, batch, deadline).await) }
@@ -154,7 +153,7 @@ impl Router {
             }
         }
 
-        let _working = admission::working();
+        let _working = self.ticket.working();
         join_all(calls).await;
     }
 

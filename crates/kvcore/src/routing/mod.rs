@@ -95,25 +95,6 @@ pub trait Ticket: Sync {
     fn note_election(&self);
 }
 
-/// A single request needs no admission.
-impl<T: Ticket> Ticket for Option<T> {
-    fn is_admitted(&self) -> bool {
-        self.as_ref().is_some_and(T::is_admitted)
-    }
-
-    fn time_allowed(&self) -> Duration {
-        self.as_ref().map_or(Duration::ZERO, T::time_allowed)
-    }
-
-    fn note_lock_wait(&self) {
-        self.iter().for_each(T::note_lock_wait);
-    }
-
-    fn note_election(&self) {
-        self.iter().for_each(T::note_election);
-    }
-}
-
 /// For a node without admission.
 impl Ticket for () {
     fn is_admitted(&self) -> bool {

@@ -197,7 +197,8 @@ pub async fn restore(
                 .event(Kind::RestoreStarted),
         );
     }
-    let restored = ticket.run(app.admin().restore(Version(above), records, deadline)).await;
+    let restored =
+        ticket.run(app.admin().restore(Version(above), records, deadline, &ticket)).await;
     restored.map_err(|error| request_rejection(error, app.admin().view().as_deref()))?;
     Ok(StatusCode::NO_CONTENT)
 }

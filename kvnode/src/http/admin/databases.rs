@@ -8,6 +8,7 @@ use kvapi::scan::{PAGE_BYTES_MAX, ScanOrder};
 use kvcore::listing::KeyRange;
 use kvredis::Database;
 
+use crate::admission::Ticket;
 use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::http::server::app::App;
 
@@ -23,7 +24,7 @@ pub async fn require_unused(app: &App, deadline: Instant) -> Result<(), ApiError
         let bytes_max = PAGE_BYTES_MAX;
         let range =
             KeyRange { prefix, keys_max: 1, bytes_max, keys_only: true, ..KeyRange::default() };
-        app.service().list(range, ScanOrder::Partition, Default::default(), deadline)
+        app.service().list(range, ScanOrder::Partition, Default::default(), deadline, Ticket::NONE)
     };
     let pages = try_join_all(Database::with_prefixes().map(first_key)).await;
     let pages = pages.map_err(|error| request_rejection(error, view.as_deref()))?;

@@ -20,6 +20,7 @@ use super::atomic::{Atomic, Kind, batch_key};
 use super::key_params::{TimeoutHeader, WriteHeaders};
 use super::operations::{Operations, check_ttl_header_is_unused, parse_all};
 use super::writes::require_extended_writes;
+use crate::admission::Ticket;
 use crate::frontend::auth::Caller;
 use crate::frontend::rejection::{ApiError, reject};
 use crate::frontend::response_memory::ResponseMemory;
@@ -65,7 +66,8 @@ pub async fn batch(
     let response_quota = &app.quotas_of(&extensions).responses;
     body.shrink_to(writes.iter().map(Write::size).sum());
     if request.atomic {
-        let executed = execute_atomically(&app, writes, options, response_quota.empty_permit());
+        let executed =
+            execute_atomically(&app, writes, options, &ticket, response_quota.empty_permit());
         return ticket.run(executed).await;
     }
     let reads = writes.iter().filter(|write| write.action == Action::Read).count();
@@ -86,6 +88,7 @@ async fn execute_atomically(
     app: &App,
     mut writes: Vec<Write>,
     options: RequestOptions,
+    ticket: &Ticket,
     share: Permit,
 ) -> Result<Response, ApiError> {
     require_extended_writes(app, "an atomic batch")?;
@@ -104,5 +107,5 @@ async fn execute_atomically(
     let atomic = Atomic::new(Kind::Batch, &writes, first.idempotency_key.is_some())?;
     let command = Command::Batch(writes);
     app.require_level(command.since(), "one of the operations")?;
-    atomic.respond(app, app.service().write(command, options).await, share).await
+    atomic.respond(app, app.service().write(command, options, ticket).await, share).await
 }

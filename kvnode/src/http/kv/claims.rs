@@ -6,6 +6,7 @@ use http::HeaderMap;
 use kvapi::ProblemCode;
 use kvapi::claim::{Claim, KV_CLAIM};
 
+use crate::admission::Ticket;
 use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::http::server::app::App;
 use crate::router::{Consistency, RequestOptions};
@@ -18,7 +19,10 @@ pub async fn require(app: &App, headers: &HeaderMap, deadline: Instant) -> Resul
         || reject(ProblemCode::MalformedRequest, "invalid `KV-Claim` header: expected `KEY RUN`");
     let claim = Claim::parse(header).ok_or_else(malformed)?;
     let options = RequestOptions { direct: false, deadline };
-    let read = app.service().read(claim.key.into(), Consistency::Linearizable, options).await;
+    let read = app
+        .service()
+        .read(claim.key.into(), Consistency::Linearizable, options, Ticket::NONE)
+        .await;
     let served = read.map_err(|error| request_rejection(error, app.service().view().as_deref()))?;
     match served.value {
         Some(record) if claim.holds(&record.value) => Ok(()),

@@ -37,6 +37,7 @@ use super::writes::{
     TtlKeyword, idempotency_problem, parse_idempotency_key, problem_of, requested_lifetime,
     require_extended_writes,
 };
+use crate::admission::Ticket;
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{
     ApiError, body_rejection, reject, request_rejection, response_buffer_full,
@@ -144,8 +145,14 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> 
     let wanted = wanted_by(head).filter(|_| consistency == Consistency::Linearizable);
     let get = || async {
         match wanted {
-            Some(wanted) => app.service().read_excerpt(key.clone(), wanted, options).await,
-            None => Ok(app.service().read(key.clone(), consistency, options).await?.into_excerpt()),
+            Some(wanted) => {
+                app.service().read_excerpt(key.clone(), wanted, options, Ticket::NONE).await
+            }
+            None => Ok(app
+                .service()
+                .read(key.clone(), consistency, options, Ticket::NONE)
+                .await?
+                .into_excerpt()),
         }
     };
     let served = memory.read(get, size).await.ok_or_else(response_buffer_full)?;
@@ -385,7 +392,7 @@ async fn write(
     // A command has one condition, so an `If-Match` list may take several attempts.
     let served = loop {
         let retry_command = conditions.is_list().then(|| command.clone());
-        let served = app.service().write(command, options).await;
+        let served = app.service().write(command, options, Ticket::NONE).await;
 
         let current = served.as_ref().ok().and_then(|served| conflicting_version(&served.value));
         let retry = retry_command

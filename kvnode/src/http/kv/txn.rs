@@ -68,7 +68,10 @@ pub async fn txn(
     let idempotency_key = idempotency_key.map(|key| batch_key(&app, key));
     let allowance = Allowance { response: Some(reserved.clone()), ..deadline.into() };
 
-    let served =
-        app.service().execute_transaction(Transaction { writes, idempotency_key }, allowance);
+    let served = app.service().execute_transaction(
+        Transaction { writes, idempotency_key },
+        allowance,
+        &ticket,
+    );
     atomic.respond(&app, ticket.run(served).await, reserved.take()).await
 }

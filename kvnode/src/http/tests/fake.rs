@@ -28,6 +28,7 @@ use kvcore::{Level, LogIndex, Overload, Version};
 use placement::{NodeId, NodeName, PartitionId, Zone};
 use tokio::sync::{mpsc, watch};
 
+use crate::admission::Ticket;
 use crate::observability::hot_keys::HotKeys;
 use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
@@ -190,6 +191,7 @@ impl KeyService for FakeNode {
         &self,
         command: Command,
         options: RequestOptions,
+        _: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
         Box::pin(async move {
             self.writes.fetch_add(1, Ordering::SeqCst);
@@ -217,12 +219,14 @@ impl KeyService for FakeNode {
         &self,
         Transaction { mut writes, idempotency_key }: Transaction,
         allowance: Allowance,
+        _: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
         // The fake has only one store, in which a batch is a transaction.
         writes[0].idempotency_key = idempotency_key;
         self.write(
             Command::Batch(writes),
             RequestOptions { direct: false, deadline: allowance.deadline },
+            Ticket::NONE,
         )
     }
 
@@ -231,6 +235,7 @@ impl KeyService for FakeNode {
         key: Bytes,
         consistency: Consistency,
         options: RequestOptions,
+        _: &Ticket,
     ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>> {
         Box::pin(async move {
             self.fail(&key, options)?;
@@ -256,6 +261,7 @@ impl KeyService for FakeNode {
         _: ScanOrder,
         _: BTreeSet<PartitionId>,
         _: Instant,
+        _: &Ticket,
     ) -> BoxFuture<'_, Result<KeyPage, RequestError>> {
         Box::pin(async move {
             self.fail(&range.prefix, RequestOptions { direct: false, deadline: Instant::now() })?;
@@ -284,10 +290,13 @@ impl KeyService for FakeNode {
         key: Bytes,
         wanted: Wanted,
         options: RequestOptions,
+        _: &Ticket,
     ) -> BoxFuture<'_, Result<Served<Option<Excerpt>>, RequestError>> {
         Box::pin(async move {
-            let mut served =
-                self.read(key, Consistency::Linearizable, options).await?.into_excerpt();
+            let mut served = self
+                .read(key, Consistency::Linearizable, options, Ticket::NONE)
+                .await?
+                .into_excerpt();
             served.value = served.value.map(|whole| wanted.excerpt(whole.record));
             Ok(served)
         })
@@ -544,6 +553,7 @@ impl AdminService for FakeNode {
         above: Version,
         records: Vec<RestoredRecord>,
         _: Instant,
+        _: &Ticket,
     ) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(async move {
             let mut store = self.store.lock().unwrap();

@@ -56,6 +56,7 @@ impl Connection {
         let count = commands.len();
         self.skip_requests(count - 1);
         self.running = count;
+        let client = Transactions { ticket: &ticket, ..client };
         let replies =
             self.socket.during(pin!(ticket.run(client.execute_group(group.kind, commands)))).await;
         self.running = 0;

@@ -15,6 +15,7 @@ use retry::Backoff;
 
 use super::Connection;
 use super::input::READ_BYTES_MAX;
+use crate::admission::Ticket;
 use crate::frontend::auth::Caller;
 use crate::redis::keys::Keys;
 use crate::redis::pipeline::Pipeline;
@@ -168,7 +169,7 @@ impl Connection {
         let server = &*self.server;
         let service = server.frontend.service();
         let Some(view) = service.view() else { return Vec::new() };
-        let keys = Keys::new(&server.frontend, caller);
+        let keys = Keys::new(&server.frontend, caller, Ticket::NONE);
 
         let candidate = |operation: Operation| {
             let key = &operation.key;

@@ -13,6 +13,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
 use super::read_permits::ReadPermits;
+use crate::admission::Ticket;
 use crate::frontend::rejection::response_buffer_full;
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::kv::operations::{failure, op_result, read_result, request_problem};
@@ -59,10 +60,14 @@ impl<'a> Calls<'a> {
     }
 
     /// Executes a command, and returns the outcome of each of its writes.
-    pub async fn write(&self, command: Command) -> Result<Vec<WriteOutcome>, RequestError> {
+    pub async fn write(
+        &self,
+        command: Command,
+        ticket: &Ticket,
+    ) -> Result<Vec<WriteOutcome>, RequestError> {
         let count = command.keys().count();
 
-        Ok(match self.write_with_permit(command).await? {
+        Ok(match self.write_with_permit(command, ticket).await? {
             WriteOutcome::Series(outcomes) if outcomes.len() == count => outcomes,
             outcome => vec![outcome; count],
         })
@@ -70,11 +75,15 @@ impl<'a> Calls<'a> {
 
     /// A large write holds its permit for at most half of the remaining time, so that a partition without
     /// a leader does not fail the batch's other writes.
-    async fn write_with_permit(&self, command: Command) -> Result<WriteOutcome, RequestError> {
+    async fn write_with_permit(
+        &self,
+        command: Command,
+        ticket: &Ticket,
+    ) -> Result<WriteOutcome, RequestError> {
         let bytes = command.size().min(WRITE_BYTES_MAX);
         let permit = self.write_permits.acquire_many(bytes as u32).await;
 
-        let mut write = self.app.service().write(command, self.options);
+        let mut write = self.app.service().write(command, self.options, ticket);
         if bytes >= WRITE_BYTES_MAX / Limits::BATCH_MAX {
             if let Ok(served) =
                 timeout_at(halfway_to(self.options.deadline).into(), &mut write).await
@@ -86,10 +95,11 @@ impl<'a> Calls<'a> {
         Ok(write.await?.value)
     }
 
-    pub async fn read(&self, key: &Bytes) -> OpResult {
+    pub async fn read(&self, key: &Bytes, ticket: &Ticket) -> OpResult {
         let service = self.app.service();
         let get = || async move {
-            let served = service.read(key.clone(), Consistency::Linearizable, self.options).await?;
+            let served =
+                service.read(key.clone(), Consistency::Linearizable, self.options, ticket).await?;
             Ok(served.value)
         };
 

@@ -55,6 +55,12 @@ struct Batch<'a> {
     results: Mutex<Vec<OpResult>>,
 }
 
+/// The execution of one [`Part`].
+struct PartRun<'a> {
+    batch: &'a Batch<'a>,
+    ticket: Ticket,
+}
+
 /// Returns one result for each operation.
 pub(super) async fn execute(
     calls: Calls<'_>,
@@ -79,7 +85,8 @@ pub(super) async fn execute(
     for part in parts {
         let ticket = ticket.split(part.count, remaining);
         remaining -= part.count;
-        running.push(Box::pin(ticket.run(batch.execute_part(part))));
+        let run = PartRun { batch: &batch, ticket: ticket.clone() };
+        running.push(Box::pin(ticket.run(run.execute(part))));
     }
 
     ticket.run(join_all(running)).await;
@@ -122,9 +129,9 @@ impl Part {
     }
 }
 
-impl Batch<'_> {
-    async fn execute_part(&self, part: Part) {
-        let _memory = self.calls.app.admission().charge(CALL_BYTES);
+impl PartRun<'_> {
+    async fn execute(self, part: Part) {
+        let _memory = self.batch.calls.app.admission().charge(CALL_BYTES);
 
         let writes = async { self.execute_keys(self.write_group(part.grouped_writes).await).await };
         join3(writes, self.read_group(part.grouped_reads), self.execute_keys(part.keys)).await;
@@ -140,13 +147,13 @@ impl Batch<'_> {
         let command =
             Command::Series(operations.iter().map(|operation| operation.write.clone()).collect());
         let is_idempotent = command.is_idempotent();
-        let outcomes = match self.calls.write(command).await {
+        let outcomes = match self.batch.calls.write(command, &self.ticket).await {
             Ok(outcomes) => outcomes,
             Err(error) if may_concern_one_key(&error) => {
                 return operations.into_iter().map(separately).collect();
             }
             Err(error) => {
-                let failed = failure(request_problem(self.calls.app, error, is_idempotent));
+                let failed = failure(request_problem(self.batch.calls.app, error, is_idempotent));
                 operations.into_iter().for_each(|operation| self.finish(operation, failed.clone()));
                 return Vec::new();
             }
@@ -169,16 +176,22 @@ impl Batch<'_> {
             return;
         }
 
-        let Calls { app, options, .. } = self.calls;
-        let read_all = || app.service().read_group(self.grouped_keys.clone(), options.deadline);
-        let records = self.grouped_records.get_or_init(read_all).await;
+        let Calls { app, options, .. } = self.batch.calls;
+        let read_all = || {
+            app.service().read_group(
+                self.batch.grouped_keys.clone(),
+                options.deadline,
+                &self.ticket,
+            )
+        };
+        let records = self.batch.grouped_records.get_or_init(read_all).await;
 
         let (found, missing): (Vec<_>, Vec<_>) =
             operations.into_iter().partition(|read| records.contains_key(&read.write.key));
 
         let finish_found = async {
             for read in found {
-                let result = self.calls.finish_read(records[&read.write.key].as_ref()).await;
+                let result = self.batch.calls.finish_read(records[&read.write.key].as_ref()).await;
                 self.finish(read, result);
             }
         };
@@ -189,14 +202,14 @@ impl Batch<'_> {
     /// Executes the operations on keys of one partition.
     async fn execute_keys(&self, mut keys: Vec<Vec<Operation>>) {
         // One call waits for a missing leader. A call for each key would take the healthy partitions' memory.
-        let service = self.calls.app.service();
+        let service = self.batch.calls.app.service();
         while let Some(operations) =
             keys.pop_if(|operations| service.is_failing(&operations[0].write.key))
         {
             let index = operations[0].index;
             Box::pin(self.execute_key(operations.into())).await;
 
-            let result = self.results.lock()[index].clone();
+            let result = self.batch.results.lock()[index].clone();
             if result.problem.as_ref().is_some_and(|problem| problem.code == ProblemCode::NoLeader)
             {
                 keys.drain(..)
@@ -205,7 +218,7 @@ impl Batch<'_> {
             }
         }
 
-        let _memory = self.calls.app.admission().charge(keys.len() * CALL_BYTES);
+        let _memory = self.batch.calls.app.admission().charge(keys.len() * CALL_BYTES);
         join_all(keys.into_iter().map(|operations| self.execute_key(operations.into()))).await;
     }
 
@@ -213,7 +226,7 @@ impl Batch<'_> {
     async fn execute_key(&self, mut operations: VecDeque<Operation>) {
         while let Some(next) = operations.pop_front() {
             if next.write.action == Action::Read {
-                let result = self.calls.read(&next.write.key).await;
+                let result = self.batch.calls.read(&next.write.key, &self.ticket).await;
                 self.finish(next, result);
                 continue;
             }
@@ -235,11 +248,11 @@ impl Batch<'_> {
         let mut bytes = first.write.size();
         let mut run = vec![first];
 
-        while self.level >= Level::WRITE_SERIES
+        while self.batch.level >= Level::WRITE_SERIES
             && let Some(next) = rest.pop_front()
         {
             let is_read = next.write.action == Action::Read;
-            if is_read && self.calls.is_response_full() {
+            if is_read && self.batch.calls.is_response_full() {
                 // The read fails in any case, so it need not separate the writes.
                 self.finish(next, op_result(WriteResult::ReadSkipped, false));
                 continue;
@@ -256,22 +269,22 @@ impl Batch<'_> {
     }
 
     async fn write_run(&self, run: &[Operation]) -> Vec<OpResult> {
-        let app = self.calls.app;
+        let app = self.batch.calls.app;
         let command = command_of(run.iter().map(|operation| operation.write.clone()).collect());
         if let Err(rejection) = app.require_level(command.since(), "this operation") {
             return vec![failure(rejection.into_problem()); run.len()];
         }
 
         let is_idempotent = command.is_idempotent();
-        match self.calls.write(command).await {
+        match self.batch.calls.write(command, &self.ticket).await {
             Ok(outcomes) => outcomes.into_iter().map(result_of).collect(),
             Err(error) => vec![failure(request_problem(app, error, is_idempotent)); run.len()],
         }
     }
 
     fn finish(&self, Operation { index, write }: Operation, result: OpResult) {
-        self.calls.release(write.size());
-        self.results.lock()[index] = result;
+        self.batch.calls.release(write.size());
+        self.batch.results.lock()[index] = result;
     }
 }
 
