@@ -22,6 +22,7 @@ pub(crate) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
     match reply {
         Reply::Status(text) => tagged(lua, "ok", &**text),
         Reply::Error(text) => tagged(lua, "err", text.as_str()),
+        Reply::Failure(failure) => tagged(lua, "err", failure.to_string()),
         Reply::Number(number) => Ok(Value::Number(*number as f64)),
         Reply::Bulk(bytes) => lua.create_string(bytes).map(Value::String),
         Reply::Null | Reply::NullArray if is_resp3 => Ok(Value::Nil),

@@ -15,6 +15,7 @@
 pub mod access;
 pub mod call;
 mod database;
+mod failure;
 pub mod glob;
 pub mod hash;
 pub mod info;
@@ -33,6 +34,7 @@ pub mod transaction;
 
 pub use call::{Call, Combine, Scan, Session};
 pub use database::Database;
+pub use failure::{Failure, FailureKind};
 pub use operation::{Context, Effect, Event, Operation};
 pub use parser::{Parser, ParserLimits, ProtocolError, Request};
 pub use reply::{Protocol, Reply};

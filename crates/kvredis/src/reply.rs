@@ -7,6 +7,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::failure::{Failure, FailureKind};
+
 /// The maximum total size of the values in a multi-value reply.
 pub const REPLY_BYTES_MAX: usize = 16 << 20;
 
@@ -30,7 +32,8 @@ impl Protocol {
     }
 }
 
-/// The reply to a command. Nodes send replies to each other, so add new variants at the end.
+/// The reply to a command. Nodes send replies to each other, so add new variants before
+/// `Failure`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// A simple string such as `OK`.
@@ -59,6 +62,9 @@ pub enum Reply {
     Map(#[serde(deserialize_with = "nested")] Vec<(Reply, Reply)>),
     /// An array of pairs; a flat array in RESP2.
     Pairs(#[serde(deserialize_with = "nested")] Vec<(Reply, Reply)>),
+    /// An error of the cluster. Only the node that serves the client creates one, so it has no encoding.
+    #[serde(skip)]
+    Failure(Failure),
 }
 
 impl Reply {
@@ -83,6 +89,12 @@ impl Reply {
         Self::error(format_args!("not supported: {reason}"))
     }
 
+    /// Creates the error for a failure of the cluster.
+    #[must_use]
+    pub fn failure(kind: FailureKind, cause: impl Into<String>) -> Self {
+        Self::Failure(Failure { kind, cause: cause.into() })
+    }
+
     /// Creates a bulk string from text.
     #[must_use]
     pub fn text(text: impl Into<String>) -> Self {
@@ -103,7 +115,23 @@ impl Reply {
 
     #[must_use]
     pub fn is_error(&self) -> bool {
-        matches!(self, Self::Error(_))
+        matches!(self, Self::Error(_) | Self::Failure(_))
+    }
+
+    /// Returns the kind of failure, if this is an error of the cluster.
+    #[must_use]
+    pub fn failure_kind(&self) -> Option<FailureKind> {
+        if let Self::Failure(failure) = self { Some(failure.kind) } else { None }
+    }
+
+    /// Returns the text of an error, as the client receives it.
+    #[must_use]
+    pub fn error_text(&self) -> Option<String> {
+        match self {
+            Self::Error(text) => Some(text.clone()),
+            Self::Failure(failure) => Some(failure.to_string()),
+            _ => None,
+        }
     }
 
     /// Returns the approximate size: the bytes of the values, with a minimum for each array item.
@@ -116,6 +144,7 @@ impl Reply {
                 text.len()
             }
             Self::Status(text) => text.len(),
+            Self::Failure(failure) => failure.cause.len(),
             Self::Number(_) | Self::Null | Self::NullArray | Self::Boolean(_) => 0,
             Self::Array(items) | Self::Set(items) => {
                 items.iter().map(|item| item.value_bytes().max(ITEM_BYTES)).sum()
@@ -144,6 +173,7 @@ impl Reply {
         match self {
             Self::Status(word) => text_line(output, b'+', word),
             Self::Error(text) => text_line(output, b'-', text),
+            Self::Failure(failure) => text_line(output, b'-', &failure.to_string()),
             Self::Number(number) => number_line(output, b':', *number),
             Self::Bulk(bytes) => bulk(output, b'$', &[bytes]),
             Self::Text(text) if is_resp3 => bulk(output, b'=', &[b"txt:", text.as_bytes()]),

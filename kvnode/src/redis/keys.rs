@@ -13,12 +13,11 @@ use kvcore::transaction::Transaction;
 use kvredis::call::MultiSet;
 use kvredis::multi::{CrossTag, tag_of};
 use kvredis::operation::{OperationKind, PartialRead, command_of};
-use kvredis::{Context, Effect, Event, Operation, Reply};
+use kvredis::{Context, Effect, Event, FailureKind, Operation, Reply};
 use placement::share_tag;
 
 use super::errors::{
-    api_error_reply, is_overloaded, merge_parts, no_reply_memory, request_error_reply,
-    unexpected_result,
+    api_error_reply, merge_parts, no_reply_memory, request_error_reply, unexpected_result,
 };
 use crate::admission::Ticket;
 use crate::frontend::auth::{Caller, Permission};
@@ -282,7 +281,7 @@ pub async fn read_within<T, F: Future<Output = Result<T, Reply>>>(
 ) -> Result<T, Reply> {
     let size = |result: &Result<T, Reply>| match result {
         Ok(value) => Some(size(value)),
-        Err(error) if is_overloaded(error) => None,
+        Err(error) if error.failure_kind() == Some(FailureKind::Overloaded) => None,
         Err(_) => Some(0),
     };
     memory.read(read, size).await.unwrap_or_else(|| Err(no_reply_memory()))

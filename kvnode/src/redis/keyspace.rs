@@ -232,10 +232,6 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
 
 /// Rewords the error of a failed flush, which may already have deleted some keys.
 fn incomplete(error: Reply) -> Reply {
-    match in_pipeline(error) {
-        Reply::Error(cause) => {
-            Reply::error(format_args!("the flush is incomplete; one of its steps failed ({cause})"))
-        }
-        other => other,
-    }
+    let cause = in_pipeline(error).error_text().unwrap_or_default();
+    Reply::error(format_args!("the flush is incomplete; one of its steps failed ({cause})"))
 }

@@ -88,7 +88,8 @@ impl MultiKey<'_> {
             Combine::Sum => combine.replies(items),
         };
         match (error, reply) {
-            (Some(Reply::Error(text)), Reply::Number(sum @ 1..)) => {
+            (Some(error), Reply::Number(sum @ 1..)) => {
+                let text = error.error_text().unwrap_or_default();
                 Err(Reply::error(format_args!("{sum} keys were removed, but not all: {text}")))
             }
             (Some(error), _) => Err(error),

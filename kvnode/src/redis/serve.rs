@@ -109,7 +109,7 @@ impl RedisServer {
         }
         match reply.is_error() {
             false => ok.increment(1),
-            true if super::errors::is_failure(reply) => failed.increment(1),
+            true if reply.failure_kind().is_some() => failed.increment(1),
             true => error.increment(1),
         }
     }

@@ -10,10 +10,9 @@
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use kvredis::{Parser, Protocol, Reply};
+use kvredis::{FailureKind, Parser, Protocol, Reply};
 use tokio::task::yield_now;
 
-use super::errors::not_executed;
 use super::serve::RedisServer;
 use super::socket::Socket;
 
@@ -42,11 +41,14 @@ impl Cause {
     /// Returns the reply to each remaining command. The reply is short, because there can be
     /// millions of commands.
     pub fn reply(self) -> Reply {
-        not_executed(match self {
-            Self::Overflow => "the pipeline exceeds the node's buffer",
-            Self::Stall => "earlier replies were not read",
-            Self::Shutdown => "the node is stopping",
-        })
+        Reply::failure(
+            FailureKind::NotExecuted,
+            match self {
+                Self::Overflow => "the pipeline exceeds the node's buffer",
+                Self::Stall => "earlier replies were not read",
+                Self::Shutdown => "the node is stopping",
+            },
+        )
     }
 }
 
