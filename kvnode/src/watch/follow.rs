@@ -81,7 +81,9 @@ impl Shared {
             return None;
         }
 
-        let (router, now, limits) = (&self.router, clock::now(), self.limits());
+        let router = &self.router;
+        let now = clock::now();
+        let limits = self.limits();
         let level = router.level();
         if level >= Level::FILTERED_EVENTS
             && let Some(prefixes) = state.due_report(now)
@@ -109,7 +111,8 @@ impl Shared {
     /// Applies a response. Returns the number of new events.
     fn apply_response(&self, response: Response) -> usize {
         let mut state = self.state();
-        let (now, limits) = (clock::now(), self.limits());
+        let now = clock::now();
+        let limits = self.limits();
 
         match response {
             Response::Polled(request, found) => {
@@ -129,7 +132,8 @@ impl Shared {
 
     fn tick(&self, requests: &Requests) {
         let mut state = self.state();
-        let (now, limits) = (clock::now(), self.limits());
+        let now = clock::now();
+        let limits = self.limits();
         if let Some(view) = self.router.view() {
             state.set_history(History::of(&view.state));
         }
@@ -146,7 +150,8 @@ impl Shared {
 
 async fn poll(router: Arc<Router>, mut request: EventPoll) -> Response {
     let wait_until = Instant::now() + request.wait_until.since(clock::now());
-    let (cursors, prefixes) = (request.cursors.clone(), request.prefixes.take());
+    let cursors = request.cursors.clone();
+    let prefixes = request.prefixes.take();
     let found = router.events(request.node, cursors, prefixes, wait_until, request.grace).await;
     Response::Polled(request, found)
 }

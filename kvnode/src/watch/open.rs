@@ -140,7 +140,8 @@ impl Shared {
             tokio::spawn(follow::follow(Arc::clone(self)));
         }
 
-        let (node, now) = ((self.router.store().node, &self.budget.for_queues()), clock::now());
+        let node = (self.router.store().node, &self.budget.for_queues());
+        let now = clock::now();
         let registered = state.feeds.register(opening, node, now, self.limits());
         Ok(registered.map(|Registered { queue, first_token }| {
             if self.budget.cursors.is_full() {

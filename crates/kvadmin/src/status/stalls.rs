@@ -42,3 +42,28 @@ fn is_on_live_nodes(view: &View, awaited: Awaited) -> bool {
         | Awaited::Deletion(node) => is_live(node),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use kvcore::cluster::Health;
+    use placement::NodeId;
+
+    use super::*;
+    use crate::test_cluster::{first_view, view_of};
+
+    #[test]
+    fn a_move_that_waits_for_a_dead_node_is_not_stalled() {
+        let source = NodeId::from_u128(1);
+        let target = NodeId::from_u128(2);
+        let healthy = first_view();
+        let mut state = (*healthy.state).clone();
+        state.nodes.get_mut(&target).unwrap().health = Health::Down;
+        let with_dead_target = view_of(state);
+
+        for awaited in [Awaited::Snapshot { from: source, to: target }, Awaited::CatchUp(target)] {
+            assert!(is_on_live_nodes(&healthy, awaited));
+            assert!(!is_on_live_nodes(&with_dead_target, awaited));
+        }
+        assert!(is_on_live_nodes(&with_dead_target, Awaited::Digest(source)));
+    }
+}

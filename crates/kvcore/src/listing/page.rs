@@ -42,6 +42,8 @@ impl PageBuilder {
     /// Adds a record. A record that does not fit ends the page, except that the first record is
     /// always added.
     pub fn add(&mut self, key: Bytes, record: Bytes) -> Result<(), RecordError> {
+        assert!(!self.is_full(), "a key after a full page would hide the keys that it skips");
+
         let bytes = u32::try_from(key.len() + record.len()).unwrap_or(u32::MAX);
         if bytes > self.bytes_left && !self.records.is_empty() {
             self.is_truncated = true;

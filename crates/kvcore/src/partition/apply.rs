@@ -27,6 +27,37 @@ pub fn apply<R: Records>(
     records: &mut R,
     command: Command,
 ) -> Result<WriteOutcome, R::Error> {
+    #[cfg(feature = "faults")]
+    let before = *state;
+
+    let outcome = apply_command(state, records, command)?;
+
+    #[cfg(feature = "faults")]
+    assert_invariants(&before, state);
+    Ok(outcome)
+}
+
+/// Only test builds check these, because a wrong assertion would stop every replica.
+#[cfg(feature = "faults")]
+fn assert_invariants(before: &PartitionState, after: &PartitionState) {
+    assert!(after.version >= before.version, "a version is never issued twice");
+    assert_eq!(after.clock_ms, before.clock_ms, "only an entry's time moves the clock");
+    assert_eq!(after.offset, before.offset, "only an entry's time moves the offset");
+
+    let counts_agree =
+        |state: &PartitionState| state.transactions.writing_intents <= state.transactions.intents;
+    assert!(counts_agree(after) || !counts_agree(before), "every writing intent is an intent");
+    assert!(
+        after.transactions.last_ticket >= before.transactions.last_ticket,
+        "a ticket is never issued twice"
+    );
+}
+
+fn apply_command<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    command: Command,
+) -> Result<WriteOutcome, R::Error> {
     if let Command::Transaction(step) = &command {
         transaction::release_reservation(state, records, step)?;
         // This precedes the other checks, because a step that was already applied must not be

@@ -66,7 +66,13 @@ pub async fn route<N: Network, T, F: Future<Output = AttemptResult<T>>>(
 ) -> Result<(T, NodeId), RouteError<N::Error>> {
     let mut routing = Routing::new(network, ticket, group, policy, options);
 
-    match routing.try_candidates(call).await {
+    let result = routing.try_candidates(call).await;
+    assert!(
+        !(policy.is_read() && routing.is_outcome_unknown),
+        "a read has no effect to be unsure of"
+    );
+
+    match result {
         // An earlier attempt may have applied the write, even though a later one was rejected.
         Err(_) if routing.is_outcome_unknown => Err(RouteError::OutcomeUnknown),
         result => result,
@@ -157,6 +163,8 @@ impl<'a, N: Network, A: Ticket> Routing<'a, N, A> {
                 self.start_round(None);
                 continue;
             };
+
+            assert!(!direct || to == network.node(), "a direct request is never forwarded");
 
             self.tried.push(to);
             let attempt_deadline = self.attempt_deadline();

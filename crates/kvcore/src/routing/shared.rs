@@ -105,6 +105,8 @@ impl<K: Hash + Eq, V> Calls<K, V> {
             return Role::First;
         };
 
+        assert!(lane.in_flight > 0 || lane.unsent.is_some(), "an idle lane is removed");
+
         if let Some(unsent) = &mut lane.unsent {
             let (sender, response) = oneshot::channel();
             unsent.joined.push(sender);
@@ -126,6 +128,7 @@ impl<K: Hash + Eq, V> Calls<K, V> {
     fn end(&mut self, key: &K, is_sent: bool) {
         let lane = self.0.get_mut(key).expect("the sender keeps its lane");
         if is_sent {
+            assert!(lane.in_flight > 0, "a call that was sent is counted until it ends");
             lane.in_flight -= 1;
             lane.unsent.iter_mut().for_each(|unsent| unsent.turn = None);
         } else {

@@ -3,12 +3,12 @@
 
 use std::cmp::Reverse;
 
-use crate::log_summary::{Anchor, AppliedLog};
 use placement::PartitionId;
 
 use super::token::ANCHORS_MAX;
 use super::{Feeds, Scope};
 use crate::Time;
+use crate::log_summary::{Anchor, AppliedLog};
 
 /// The known log entries of a followed partition. Empty below feature level 8.
 #[derive(Debug, Default)]

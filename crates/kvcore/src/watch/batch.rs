@@ -3,14 +3,14 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::log_summary::Anchor;
-use crate::partition::KeyEvent;
 use placement::{NodeId, PartitionId};
 
 use super::freshness::Freshness;
 use super::token::Position;
 use super::{Pool, Scope};
 use crate::Time;
+use crate::log_summary::Anchor;
+use crate::partition::KeyEvent;
 
 /// Allocation overhead of a batch, a token or a key.
 const OVERHEAD_BYTES: usize = 64;

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use placement::{NodeId, PartitionId};
+use serde::{Deserialize, Serialize};
+
 use crate::log_summary::{Anchor, AppliedLog};
 use crate::partition::{KeyEvent, WriteOutcome};
 use crate::{LogIndex, Time, Version};
-use placement::{NodeId, PartitionId};
-use serde::{Deserialize, Serialize};
 
 /// Time allowed for a response to reach the requester. A long poll responds this long before the
 /// requester's deadline.

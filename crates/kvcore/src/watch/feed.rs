@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-use crate::log_summary::Anchor;
-use crate::{LogIndex, Time, Version};
 use placement::{NodeId, PartitionId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -12,6 +10,8 @@ use super::Limits;
 use super::anchors::{AnchorState, Verdict};
 use super::events::{EventCursor, Retention};
 use super::freshness::Evidence;
+use crate::log_summary::Anchor;
+use crate::{LogIndex, Time, Version};
 
 /// Spreads the renewals of 4,096 partitions over half a minute.
 const RENEW_SPACING: Duration = Duration::from_millis(8);
@@ -188,6 +188,7 @@ impl<E> Feed<E> {
             self.renewal.due_at = now;
         }
         if let Some(request) = self.poll.end_request() {
+            assert!(request.id >= self.poll.last_success, "the IDs of polls increase");
             self.poll.last_success = request.id;
             self.poll.needs_all_keys = request.is_outdated;
         }

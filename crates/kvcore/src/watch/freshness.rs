@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::Time;
 use placement::PartitionId;
 
 use super::events::LEADER_SEARCHES_MAX;
 use super::feed::Feed;
 use super::{Feeds, Limits, Scope};
+use crate::Time;
 
 /// Number of partition leaders contacted for a new watch that has no recent confirmation.
 const CONTACTS: usize = 3;
@@ -40,7 +40,8 @@ impl Evidence {
     }
 
     pub fn follow(&mut self, now: Time) {
-        (self.followed_at, self.reported) = (Some(now), None);
+        self.followed_at = Some(now);
+        self.reported = None;
     }
 
     /// Records that a peer can reach the partition's leader.

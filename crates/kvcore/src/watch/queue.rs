@@ -12,15 +12,15 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::log_summary::Anchor;
-use crate::partition::{Change, KeyEvent};
-use crate::{Time, Version};
 use bytes::Bytes;
 use placement::PartitionId;
 
 use super::batch::{Batch, Item, Progress, Token};
 use super::token::{ANCHORS_MAX, Position};
 use super::{Pool, Pools, Scope};
+use crate::log_summary::Anchor;
+use crate::partition::{Change, KeyEvent};
+use crate::{Time, Version};
 
 /// Memory of one cursor in a half-full B-tree.
 pub const CURSOR_BYTES: usize = 64;
@@ -198,7 +198,9 @@ impl<P: Pool> Queue<P> {
                 Next::Send(Notification::Event(item))
             }
             Some(Entry::Token { token, is_sent }) => {
-                (self.has_begun, self.has_token_queued) = (true, false);
+                assert!(self.has_token_queued, "a rewind drops the queued token with its events");
+                self.has_token_queued = false;
+                self.has_begun = true;
                 self.confirmed_at = self.confirmed_at.max(token.progress.freshness.confirmed_at);
                 let notification =
                     if is_sent { Notification::Progress } else { Notification::Freshness };
@@ -278,7 +280,8 @@ impl<P: Pool> Queue<P> {
         if after < *read.start() || through <= after {
             return None;
         }
-        (cursor.after, cursor.has_failed) = (through, false);
+        cursor.after = through;
+        cursor.has_failed = false;
         if through == head {
             self.cursors.remove(&partition);
         }
@@ -309,6 +312,8 @@ impl<P: Pool> Queue<P> {
 
     /// Queues a token. `shared` is the token for `heads`.
     pub(super) fn push_token(&mut self, heads: &Position, shared: &Arc<Token<P>>, now: Time) {
+        assert!(!self.is_over, "a stream that has lost events gets no later token");
+
         let token = if self.cursors.is_empty() && self.unchecked.is_empty() {
             Arc::clone(shared)
         } else if self.has_begun && self.pools.queues.is_full() {
@@ -360,7 +365,9 @@ impl<P: Pool> Queue<P> {
                 }
             }
         }
-        (self.needs_token, self.has_token_queued, self.needs_catch_up) = (true, false, true);
+        self.needs_token = true;
+        self.has_token_queued = false;
+        self.needs_catch_up = true;
         self.recharge();
         if self.is_over || (self.pools.cursors.is_full() && !self.cursors.is_empty()) {
             self.evict();
@@ -386,7 +393,8 @@ impl<P: Pool> Queue<P> {
         let after = Version(version.get().saturating_sub(1));
         let new = Cursor { after, target: version, has_failed: false };
         let cursor = self.cursors.entry(item.partition).or_insert(new);
-        (cursor.after, cursor.target) = (cursor.after.min(after), cursor.target.max(version));
+        cursor.after = cursor.after.min(after);
+        cursor.target = cursor.target.max(version);
         cursor
     }
 

@@ -8,12 +8,13 @@
 //! also contains anchors: the log entries that the node learned of most recently. If a restore lost
 //! any entry that the watcher has seen, it also lost these.
 
-use crate::log_summary::Anchor;
-use crate::{LogIndex, LogPosition, Term, Version};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use placement::PartitionId;
 use xxhash_rust::xxh3::xxh3_64;
+
+use crate::log_summary::Anchor;
+use crate::{LogIndex, LogPosition, Term, Version};
 
 use crate::cluster::ClusterState;
 
