@@ -38,7 +38,7 @@ pub use digest::{
 pub use events::{Change, EVENTS_MAX, EventAvailability, Events, KeyEvent};
 pub(crate) use idempotency::fingerprint;
 pub use map::RecordMap;
-pub use outcome::WriteOutcome;
+pub use outcome::{SingleOutcome, WriteOutcome};
 pub use patch::Patch;
 pub use prefixes::Prefixes;
 pub use reads::{Forecast, Need, RowKind, RowRead};

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::transaction::{Blocker, TransactionOutcome};
-use super::write::{IdempotencyError, StoredResult};
+use super::write::{IdempotencyError, StoredResult, WriteResult};
 use crate::ids::{LogIndex, Version};
 
 /// The result of applying a command, which is returned to its proposer.
@@ -70,4 +70,52 @@ pub enum WriteOutcome {
     /// Read-only mode was enabled, but prepared transactions may still write. Resolve them, then
     /// repeat the command. Since feature level 15.
     ReadOnlyPending,
+}
+
+/// The outcome of a command with one write, whichever encoding the command had.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SingleOutcome {
+    Completed {
+        result: WriteResult,
+        /// Whether `result` is that of an earlier attempt.
+        is_replay: bool,
+    },
+    Rejected(IdempotencyError),
+}
+
+impl WriteOutcome {
+    /// Returns `None` if the command was not a single write, or if the partition has not evaluated it.
+    #[must_use]
+    pub fn as_single(&self) -> Option<SingleOutcome> {
+        let executed = |result| Some(SingleOutcome::Completed { result, is_replay: false });
+
+        match self {
+            Self::Put(version) => executed(WriteResult::Put(*version)),
+            Self::Deleted(version) => executed(WriteResult::Deleted(*version)),
+            Self::ConditionFailed(current) => executed(WriteResult::ConditionFailed(*current)),
+            Self::Completed { stored_result: StoredResult::Single(result), is_replay } => {
+                Some(SingleOutcome::Completed { result: result.clone(), is_replay: *is_replay })
+            }
+            Self::Rejected(error) => Some(SingleOutcome::Rejected(*error)),
+            Self::Completed {
+                stored_result: StoredResult::Batch(_) | StoredResult::BatchAborted { .. },
+                ..
+            }
+            | Self::Truncate(_)
+            | Self::Verify
+            | Self::Scrub
+            | Self::Compared { .. }
+            | Self::Expired
+            | Self::Ticked
+            | Self::EventsKept { .. }
+            | Self::EventsTrimmed
+            | Self::Series(_)
+            | Self::Restored(_)
+            | Self::ReadOnly { .. }
+            | Self::ReadOnlySet(_)
+            | Self::Blocked(_)
+            | Self::Transaction(_)
+            | Self::ReadOnlyPending => None,
+        }
+    }
 }

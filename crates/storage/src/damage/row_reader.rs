@@ -1,7 +1,7 @@
 //! Reads pages of rows around the unreadable parts of a running or a stopped store.
 //!
 //! A scan ends at the first unreadable block. From there, the keys are listed file by file, and each
-//! one is read by itself.
+//! one is read separately.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

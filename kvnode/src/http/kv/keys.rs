@@ -20,7 +20,7 @@ use kvapi::schemas::VersionTags;
 use kvapi::{Consistency, KeyPath, Outcome, Precondition, Problem, ProblemCode, Retry};
 use kvcore::Version;
 use kvcore::partition::{
-    Action, Command, Lifetime, StoredResult, Write, WriteOutcome, WriteResult,
+    Action, Command, Lifetime, SingleOutcome, Write, WriteOutcome, WriteResult,
 };
 
 use super::conditions::{ReadConditions, WriteConditions};
@@ -406,37 +406,14 @@ async fn write(
     let served = served.map_err(|error| write_error(app, error, is_idempotent))?;
 
     let (outcome, origin) = split_origin(served);
-    let (result, is_replay) = match outcome {
-        WriteOutcome::Put(version) => (WriteResult::Put(version), false),
-        WriteOutcome::Deleted(version) => (WriteResult::Deleted(version), false),
-        WriteOutcome::ConditionFailed(current) => (WriteResult::ConditionFailed(current), false),
-        WriteOutcome::Completed { stored_result: StoredResult::Single(result), is_replay } => {
-            (result, is_replay)
-        }
-        WriteOutcome::Rejected(rejection) => {
+    let (result, is_replay) = match outcome.as_single() {
+        Some(SingleOutcome::Completed { result, is_replay }) => (result, is_replay),
+        Some(SingleOutcome::Rejected(rejection)) => {
             let mut response = problem_response(idempotency_problem(rejection), &origin);
             add_origin_headers(app, &mut response, &origin);
             return Ok(response);
         }
-        WriteOutcome::Completed {
-            stored_result: StoredResult::Batch(_) | StoredResult::BatchAborted { .. },
-            ..
-        }
-        | WriteOutcome::Truncate(_)
-        | WriteOutcome::Verify
-        | WriteOutcome::Scrub
-        | WriteOutcome::Compared { .. }
-        | WriteOutcome::Expired
-        | WriteOutcome::Ticked
-        | WriteOutcome::EventsKept { .. }
-        | WriteOutcome::EventsTrimmed
-        | WriteOutcome::Series(_)
-        | WriteOutcome::Restored(_)
-        | WriteOutcome::ReadOnly { .. }
-        | WriteOutcome::Blocked(_)
-        | WriteOutcome::Transaction(_)
-        | WriteOutcome::ReadOnlyPending
-        | WriteOutcome::ReadOnlySet(_) => return Err(unexpected_outcome(&outcome)),
+        None => return Err(unexpected_outcome(&outcome)),
     };
 
     let mut response = match problem_of(&result) {
@@ -483,12 +460,8 @@ fn applied_response(result: WriteResult) -> Response {
 
 /// Returns the key's current version if the write's condition failed.
 fn conflicting_version(outcome: &WriteOutcome) -> Option<Version> {
-    match outcome {
-        WriteOutcome::ConditionFailed(current)
-        | WriteOutcome::Completed {
-            stored_result: StoredResult::Single(WriteResult::ConditionFailed(current)),
-            ..
-        } => *current,
+    match outcome.as_single()? {
+        SingleOutcome::Completed { result: WriteResult::ConditionFailed(current), .. } => current,
         _ => None,
     }
 }

@@ -12,7 +12,7 @@ use kvapi::batch::{OpResult, is_for_now};
 use kvapi::{Problem, ProblemCode};
 use kvcore::Level;
 use kvcore::partition::{
-    Action, Command, IdempotencyError, Lifetime, StoredResult, Write, WriteOutcome, WriteResult,
+    Action, Command, IdempotencyError, Lifetime, SingleOutcome, Write, WriteOutcome, WriteResult,
 };
 use parking_lot::Mutex;
 use placement::PartitionId;
@@ -320,17 +320,10 @@ fn command_of(mut writes: Vec<Write>) -> Command {
 }
 
 fn result_of(outcome: WriteOutcome) -> OpResult {
-    match outcome {
-        WriteOutcome::Put(version) => op_result(WriteResult::Put(version), false),
-        WriteOutcome::Deleted(version) => op_result(WriteResult::Deleted(version), false),
-        WriteOutcome::ConditionFailed(version) => {
-            op_result(WriteResult::ConditionFailed(version), false)
-        }
-        WriteOutcome::Completed { stored_result: StoredResult::Single(result), is_replay } => {
-            op_result(result, is_replay)
-        }
-        WriteOutcome::Rejected(rejection) => failure(idempotency_problem(rejection)),
-        other => failure(unexpected_outcome(&other)),
+    match outcome.as_single() {
+        Some(SingleOutcome::Completed { result, is_replay }) => op_result(result, is_replay),
+        Some(SingleOutcome::Rejected(rejection)) => failure(idempotency_problem(rejection)),
+        None => failure(unexpected_outcome(&outcome)),
     }
 }
 
