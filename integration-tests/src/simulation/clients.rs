@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvcore::partition::{
-    Action, Command, Condition, IdempotencyKey, Lifetime, StoredResult, Write, WriteOutcome,
-    WriteResult,
+    Action, Command, Condition, IdempotencyKey, Lifetime, SingleOutcome, StoredResult, Write,
+    WriteOutcome, WriteResult,
 };
 use kvcore::{Event, GroupId, Level, Rejection, Reply, Version};
 
@@ -48,8 +48,8 @@ pub struct Attempt {
 /// The response to an attempt.
 #[derive(Clone, Debug)]
 pub enum Response {
-    /// The outcome of a write.
-    Written(WriteOutcome),
+    /// The result of a put or a delete.
+    Written(WriteResult),
     /// The result of a read.
     Read(Read),
     /// The TTL of the value with this version was changed. `None` if the key was absent.
@@ -311,7 +311,7 @@ impl World {
     /// support it.
     fn idempotency_key_of(&self, node: usize, attempt: Attempt) -> Option<IdempotencyKey> {
         let process = self.nodes[node].process.as_ref()?;
-        process.core.view().filter(|view| view.level >= Level::TTL_AND_BATCHES)?;
+        let view = process.core.view().filter(|view| view.level >= Level::TTL_AND_BATCHES)?;
         let received_ms = process.clock.unix_ms(self.nodes[node].clock.local(self.now));
         let text = format!("r{}", attempt.request);
         Some(IdempotencyKey {
@@ -320,7 +320,7 @@ impl World {
             received_ms,
             window_ms: IDEMPOTENCY_WINDOW_MS,
             is_packed: false,
-            hashes_long_key: false,
+            hashes_long_key: view.level >= Level::HASHED_IDEMPOTENCY_ROWS,
         })
     }
 
@@ -335,7 +335,7 @@ impl World {
                 self.counters.read_only_rejections += 1;
                 Response::NotApplied(None)
             }
-            Reply::Written(outcome) => response_of(outcome),
+            Reply::Written(outcome) => response_of(&outcome),
             Reply::Rejected(Rejection::NotLeader { leader, .. }) => {
                 Response::NotApplied(hint(leader))
             }
@@ -379,7 +379,7 @@ impl World {
         }
 
         match &response {
-            Response::Written(WriteOutcome::ConditionFailed(_)) => {
+            Response::Written(WriteResult::ConditionFailed(_)) => {
                 self.counters.conditions_rejected += 1;
             }
             Response::Written(_) | Response::Touched(_) => self.counters.writes_acknowledged += 1,
@@ -465,35 +465,24 @@ impl World {
 
 /// Converts a write outcome to the client's response. A deduplicated retry gets the same response
 /// as the original.
-fn response_of(outcome: WriteOutcome) -> Response {
-    match outcome {
-        WriteOutcome::Completed {
-            stored_result: StoredResult::Single(WriteResult::Put(version)),
-            ..
-        } => Response::Written(WriteOutcome::Put(version)),
-        WriteOutcome::Completed {
-            stored_result: StoredResult::Single(WriteResult::ConditionFailed(version)),
-            ..
-        } => Response::Written(WriteOutcome::ConditionFailed(version)),
-        WriteOutcome::Completed {
-            stored_result: StoredResult::Single(WriteResult::Touched(version)),
-            ..
-        } => Response::Touched(Some(version)),
-        WriteOutcome::Completed {
-            stored_result: StoredResult::Single(WriteResult::Absent),
-            ..
-        } => Response::Touched(None),
-        WriteOutcome::Completed { stored_result: StoredResult::BatchAborted { .. }, .. } => {
-            Response::Written(WriteOutcome::ConditionFailed(None))
+fn response_of(outcome: &WriteOutcome) -> Response {
+    match (outcome, outcome.as_single()) {
+        (_, Some(SingleOutcome::Completed { result, .. })) => match result {
+            WriteResult::Touched(version) => Response::Touched(Some(version)),
+            WriteResult::Absent => Response::Touched(None),
+            other => Response::Written(other),
+        },
+        (_, Some(SingleOutcome::Rejected(_))) => Response::Unknown,
+        (WriteOutcome::Completed { stored_result: StoredResult::Batch(results), .. }, _) => {
+            journal::position(results).map_or(Response::Unknown, Response::Appended)
         }
-        WriteOutcome::Completed { stored_result: StoredResult::Batch(results), .. } => {
-            journal::position(&results).map_or(Response::Unknown, Response::Appended)
+        (WriteOutcome::Completed { .. }, _) => {
+            Response::Written(WriteResult::ConditionFailed(None))
         }
-        WriteOutcome::Rejected(_) => Response::Unknown,
-        WriteOutcome::Series(outcomes) => {
-            outcomes.into_iter().last().map_or(Response::Unknown, response_of)
+        (WriteOutcome::Series(outcomes), _) => {
+            outcomes.last().map_or(Response::Unknown, response_of)
         }
-        other => Response::Written(other),
+        _ => panic!("a client's write has the outcome {outcome:?}"),
     }
 }
 
@@ -501,30 +490,12 @@ fn response_of(outcome: WriteOutcome) -> Response {
 /// absent.
 fn version_seen(response: &Response) -> Option<Option<Version>> {
     match response {
-        Response::Written(WriteOutcome::Put(version)) => Some(Some(*version)),
-        Response::Written(WriteOutcome::Deleted(_)) => Some(None),
-        Response::Written(WriteOutcome::ConditionFailed(version)) => Some(*version),
+        Response::Written(WriteResult::Put(version)) => Some(Some(*version)),
+        Response::Written(WriteResult::Deleted(_)) => Some(None),
+        Response::Written(WriteResult::ConditionFailed(version)) => Some(*version),
         Response::Read(read) => Some(read.as_ref().map(|found| found.version)),
         Response::Touched(version) => Some(*version),
-        Response::Written(
-            WriteOutcome::Truncate(_)
-            | WriteOutcome::Verify
-            | WriteOutcome::Scrub
-            | WriteOutcome::Compared { .. }
-            | WriteOutcome::Completed { .. }
-            | WriteOutcome::Rejected(_)
-            | WriteOutcome::Expired
-            | WriteOutcome::Ticked
-            | WriteOutcome::EventsKept { .. }
-            | WriteOutcome::EventsTrimmed
-            | WriteOutcome::Series(_)
-            | WriteOutcome::Restored(_)
-            | WriteOutcome::ReadOnly { .. }
-            | WriteOutcome::Blocked(_)
-            | WriteOutcome::Transaction(_)
-            | WriteOutcome::ReadOnlyPending
-            | WriteOutcome::ReadOnlySet(_),
-        )
+        Response::Written(_)
         | Response::Appended(_)
         | Response::NotApplied(_)
         | Response::Unknown => None,
@@ -544,33 +515,17 @@ fn i1_acknowledged_writes_are_committed(
 
     let Response::Written(outcome) = response else { return Ok(()) };
     let holds = match outcome {
-        WriteOutcome::Put(version) => {
+        WriteResult::Put(version) => {
             attempt.number != request.attempts
                 || world.oracle.version_of(&request.value) == Some(*version)
         }
-        WriteOutcome::Deleted(version) => world
+        WriteResult::Deleted(version) => world
             .oracle
             .writes(&world.keys[request.key].bytes)
             .iter()
             .any(|effect| effect.version == *version && effect.value.is_none()),
-        WriteOutcome::ConditionFailed(_) => true,
-        WriteOutcome::Truncate(_)
-        | WriteOutcome::Verify
-        | WriteOutcome::Scrub
-        | WriteOutcome::Compared { .. }
-        | WriteOutcome::Completed { .. }
-        | WriteOutcome::Rejected(_)
-        | WriteOutcome::Expired
-        | WriteOutcome::Ticked
-        | WriteOutcome::EventsKept { .. }
-        | WriteOutcome::EventsTrimmed
-        | WriteOutcome::Series(_)
-        | WriteOutcome::Restored(_)
-        | WriteOutcome::ReadOnly { .. }
-        | WriteOutcome::Blocked(_)
-        | WriteOutcome::Transaction(_)
-        | WriteOutcome::ReadOnlyPending
-        | WriteOutcome::ReadOnlySet(_) => false,
+        WriteResult::ConditionFailed(_) => true,
+        _ => false,
     };
 
     if holds {

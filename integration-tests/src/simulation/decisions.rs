@@ -1,20 +1,21 @@
 //! Runs the decisions that `kvnode` makes outside the core, on the inputs that it would collect.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use kvadmin::status::draft::prepare_repair;
+use kvadmin::view::View;
 use kvcore::GroupId;
-use kvcore::cluster::{self, ClusterCommand, ClusterOutcome, ClusterState, PlanProposal};
+use kvcore::cluster::{self, ClusterCommand, ClusterOutcome, ClusterState};
 use kvcore::decisions::eviction::{Attempt, Eviction};
 use kvcore::decisions::readiness::{self, LocalGroup};
 use kvcore::decisions::recovery::{Findings, findings};
-use kvcore::decisions::targets;
-use kvcore::message::FreeSpace;
 use kvcore::report::{NodeReport, RaftReport, ReplicaReport, Reports};
-use migration::PlanKind;
-use placement::{Amounts, plan_restricted};
 
+use super::node::EPOCH_MS;
 use super::profile::MILLIS;
+use super::sizes::{DISK_BYTES, RESERVE_BYTES};
 use super::world::World;
 
 impl World {
@@ -49,6 +50,8 @@ impl World {
         for attempt in attempts {
             let Some(command) = self.repair_command(&view, &attempt) else { continue };
             self.counters.automatic_evictions += 1;
+            self.counters.repairs_around_small_disks +=
+                u64::from(self.nodes.iter().any(|node| node.disk_bytes < DISK_BYTES));
             self.send_command(number, command.clone());
 
             // A node would wait for this outcome.
@@ -64,23 +67,13 @@ impl World {
         view: &ClusterState,
         attempt: &Attempt,
     ) -> Option<ClusterCommand> {
-        let changes = attempt.changes();
-        let restrictions =
-            targets::restrictions(view, &self.reports(), changes, Amounts::default());
-        let plan = plan_restricted(
-            &view.ring,
-            changes,
-            &view.settings.rules(),
-            &view.weighting,
-            &restrictions,
-        )
-        .ok()?;
-        if let Attempt::Detour(_) = attempt {
-            targets::check_detour(view, &plan, &restrictions).ok()?;
-        }
+        prepare_repair(&self.admin_view(view), attempt, self.reports(), self.now / MILLIS).ok()
+    }
 
-        let proposal = PlanProposal::of(&plan, self.now / MILLIS);
-        Some(ClusterCommand::Apply(Box::new(PlanProposal { kind: PlanKind::Repair, ..proposal })))
+    /// Returns a state as a node's status and plans see it now.
+    #[must_use]
+    pub fn admin_view(&self, state: &ClusterState) -> View {
+        View::at(Arc::new(state.clone()), EPOCH_MS + self.now / MILLIS)
     }
 
     /// Returns the findings of a recovery if only the nodes in `responding` respond.
@@ -97,19 +90,12 @@ impl World {
     }
 
     fn report_of(&self, number: usize) -> Option<NodeReport> {
-        const RESERVE_BYTES: u64 = 1 << 30;
-
         let process = self.nodes[number].process.as_ref()?;
         let core = &process.core;
         let view = core.view()?;
         let mut report = NodeReport {
             disk_ok: true,
-            disk_available: match process.free_space {
-                FreeSpace::Enough => 90 * RESERVE_BYTES,
-                FreeSpace::Low => RESERVE_BYTES - 1,
-                FreeSpace::Full => 0,
-            },
-            disk_total: 100 * RESERVE_BYTES,
+            disk_total: self.nodes[number].disk_bytes,
             disk_reserve: RESERVE_BYTES,
             epoch: view.epoch(),
             revision: view.revision.get(),
@@ -123,13 +109,20 @@ impl World {
                     partition,
                     raft,
                     keys: 0,
-                    bytes: 0,
+                    bytes: if summary.applied.get() > 0 {
+                        self.partition_bytes(partition)
+                    } else {
+                        0
+                    },
                     millireads: 0,
                     milliwrites: 0,
                 }),
                 None => report.cluster_group = Some(raft),
             }
         }
+
+        let held_bytes = report.replicas.iter().map(|replica| replica.bytes).sum();
+        report.disk_available = self.available_bytes(number, held_bytes);
         Some(report)
     }
 

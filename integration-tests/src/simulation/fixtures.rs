@@ -15,6 +15,9 @@ use super::node::EPOCH_MS;
 use super::profile::Setup;
 use super::wall_clocks::ring_age_ms;
 
+/// Makes a key so long that its idempotency records are stored under its hash.
+const LONG_SUFFIX: &str = "/a-suffix-that-is-longer-than-a-hash";
+
 /// A key that clients use.
 #[derive(Clone, Debug)]
 pub struct Key {
@@ -88,7 +91,14 @@ pub fn keys(count: usize, bits: u8) -> Vec<Key> {
         Key { bytes: Bytes::from(name), partition, is_journal }
     };
     let journal = key("{journal}".to_owned(), true);
-    (0..count).map(|number| key(format!("key-{number}"), false)).chain([journal]).collect()
+    let names = (0..count).map(|number| key_name("key", number));
+    names.map(|name| key(name, false)).chain([journal]).collect()
+}
+
+/// Every second name is long.
+fn key_name(prefix: &str, number: usize) -> String {
+    let suffix = if number.is_multiple_of(2) { "" } else { LONG_SUFFIX };
+    format!("{prefix}-{number}{suffix}")
 }
 
 /// Returns the partition of a key.
@@ -99,7 +109,7 @@ pub fn partition_of(state: &ClusterState, key: &[u8]) -> PartitionId {
 /// Returns the keys of the transactional workload: two in each of the first four partitions.
 pub fn transaction_keys(state: &ClusterState) -> BTreeMap<Bytes, PartitionId> {
     let keys_of = |partition: PartitionId| {
-        let names = (0..).map(|number: u64| Bytes::from(format!("txn-{number}")));
+        let names = (0..).map(|number| Bytes::from(key_name("txn", number)));
         let names = names.filter(move |name| partition_of(state, name) == partition);
         names.take(2).map(move |name| (name, partition))
     };

@@ -114,6 +114,8 @@ pub struct SimNode {
     /// The node's identity. A wiped disk gets a new identity.
     pub id: NodeId,
     pub disk: Disk,
+    /// The capacity that the node reports.
+    pub disk_bytes: u64,
     pub clock: Clock,
     /// The process, or `None` while the node is down.
     pub process: Option<Process>,

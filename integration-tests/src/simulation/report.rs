@@ -131,6 +131,14 @@ counters! {
     watch_pages,
     /// Writes rejected because their partition was read-only.
     read_only_rejections,
+    /// Scans that have returned their last page.
+    scans,
+    /// Writes that patch a value.
+    patches,
+    /// Writes that were evaluated as part of a series on several keys.
+    writes_in_multi_key_series,
+    /// Automatic repairs in a cluster where some node has little free space.
+    repairs_around_small_disks,
     /// Writes acknowledged.
     writes_acknowledged,
     /// Atomic batches acknowledged.

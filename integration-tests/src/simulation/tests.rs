@@ -1,6 +1,7 @@
 //! Simulator tests: randomized runs, deliberate bugs that must be detected, and scripted scenarios.
 
 mod advice;
+mod clocks;
 mod damage;
 mod disks;
 mod faults;

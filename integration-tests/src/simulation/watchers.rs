@@ -32,6 +32,8 @@ pub struct Watcher {
     connected_until: u64,
     prefix: Bytes,
     token: Option<Position>,
+    /// The number of recoveries when the token was received.
+    recoveries: usize,
     partitions: BTreeMap<PartitionId, Received>,
 }
 
@@ -149,6 +151,14 @@ impl World {
         if self.oracle.cluster().is_some_and(|state| History::of(state) != token.history) {
             self.watch_token_expires(self.watcher.connection);
             return Ok(());
+        }
+
+        let recoveries = self.oracle.cluster().map_or(0, |state| state.recoveries.len());
+        let before = std::mem::replace(&mut self.watcher.recoveries, recoveries);
+        let is_resumed =
+            self.watcher.token.as_ref().is_some_and(|last| last.history == token.history);
+        if is_resumed && before != recoveries {
+            return Err(format!("{token:?} continues a watch from before a recovery"));
         }
 
         let Watcher { prefix, partitions, .. } = &mut self.watcher;

@@ -185,6 +185,7 @@ impl World {
                 rate_per_mille: i64::try_from(rng.within(&(0..2 * drift + 1))).unwrap_or(0)
                     - i64::try_from(drift).unwrap_or(0),
             },
+            disk_bytes: super::sizes::DISK_BYTES,
             process: None,
             incarnation: 0,
             backlog: None,

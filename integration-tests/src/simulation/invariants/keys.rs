@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvcore::Version;
-use kvcore::partition::{Condition, Lifetime, WriteOutcome};
+use kvcore::partition::{Condition, Lifetime, WriteResult};
 
 use super::oracle::AppliedWrite;
 use crate::checker::versioned::{self, Action, Expected, NEVER, Operation};
@@ -48,19 +48,19 @@ impl World {
             let action = match (request.operation, &request.response) {
                 (
                     ClientOperation::Put(condition),
-                    Some(Response::Written(WriteOutcome::Put(version))),
+                    Some(Response::Written(WriteResult::Put(version))),
                 ) => {
                     has_requested_ttl(request, writes, *version)?;
                     Action::Put(slot(*version), expected(condition))
                 }
                 (
                     ClientOperation::Delete(condition),
-                    Some(Response::Written(WriteOutcome::Deleted(version))),
+                    Some(Response::Written(WriteResult::Deleted(version))),
                 ) => {
                     deletions.push(*version);
                     Action::Delete(slot(*version), expected(condition))
                 }
-                (_, Some(Response::Written(WriteOutcome::ConditionFailed(version)))) => {
+                (_, Some(Response::Written(WriteResult::ConditionFailed(version)))) => {
                     Action::Read(version.map(slot))
                 }
                 (_, Some(Response::Touched(version))) => Action::Read(version.map(slot)),

@@ -4,6 +4,8 @@
 //! (I4) and reach the same state (I5). The oracle also applies the entries itself, so the next
 //! audit detects a snapshot or restart that changed the state.
 
+mod writes;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -11,8 +13,7 @@ use bytes::Bytes;
 use kvcore::cluster::{self, ClusterCommand, ClusterState, CommandId};
 use kvcore::configuration::Configuration;
 use kvcore::partition::{
-    Command, Digest, EntryPayload, PartitionState, Record, RecordMap, StoredResult, WriteOutcome,
-    WriteResult,
+    Command, Digest, EntryPayload, PartitionState, Record, RecordMap, WriteOutcome,
 };
 use kvcore::{Faults, GroupId, LogIndex, ReplicaId, Revision, Version, codec};
 use placement::PartitionId;
@@ -20,41 +21,11 @@ use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{Entry, EntryType};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use self::writes::{AppliedWrite, Expiry};
 use super::faulty_rows::FaultyRows;
 use super::transactions::{Applied, TransactionOracle};
 use crate::simulation::fixtures::transaction_keys;
 use crate::simulation::report::Violation;
-
-/// A write that took effect.
-#[derive(Clone, Debug)]
-pub struct AppliedWrite {
-    pub version: Version,
-    /// The stored value, or `None` for a deletion.
-    pub value: Option<Bytes>,
-    /// The simulated time at which the write was first applied.
-    pub at: u64,
-    /// The partition's clock at the write, in Unix milliseconds.
-    pub clock_ms: u64,
-    /// The expiry time that the write set, in Unix milliseconds.
-    pub initial_expires_at_ms: Option<u64>,
-    /// The expiry after all later touches.
-    pub expiry: Option<Expiry>,
-}
-
-/// The course of one TTL. Fields that end in `_ms` are in the partition's time, unless they say otherwise.
-#[derive(Clone, Copy, Debug)]
-pub struct Expiry {
-    pub group: GroupId,
-    pub at_ms: u64,
-    pub set_at_ms: u64,
-    pub set_at_wall_ms: u64,
-    /// The simulated time at which the TTL was set.
-    pub set_at: u64,
-    /// The simulated time at which the partition's time reached `at_ms`.
-    pub reached_at: Option<u64>,
-    /// Whether the partition took up another timeline before then.
-    pub has_changed_timeline: bool,
-}
 
 /// A change that a command made to a key.
 #[derive(Clone, Debug)]
@@ -116,6 +87,18 @@ impl Group {
 
     fn last(&self) -> u64 {
         self.initial_index + self.entries.len() as u64
+    }
+
+    /// Splits a series into its writes, which must have the same effect when applied one by one. A series
+    /// that the partition rejects stays whole.
+    fn split_series(&self, command: Command, faults: Faults) -> Vec<Command> {
+        let Command::Series(writes) = &command else { return vec![command] };
+
+        let mut trial = Self { state: self.state, rows: self.rows.clone(), ..Self::default() };
+        match trial.apply(command.clone(), faults) {
+            WriteOutcome::Series(_) => writes.iter().cloned().map(Command::Write).collect(),
+            _ => vec![command],
+        }
     }
 
     fn apply(&mut self, command: Command, faults: Faults) -> WriteOutcome {
@@ -303,8 +286,10 @@ impl Oracle {
 
             let partition = group.partition().expect("group 0 has a cluster state");
             self.transactions.note_time(partition, known.state.clock_ms, now);
-            for command in payload.commands.into_iter().flat_map(split_series) {
-                self.apply_command(partition, command, now)?;
+            for command in payload.commands {
+                for part in self.groups[&group].split_series(command, self.faults) {
+                    self.apply_command(partition, part, now)?;
+                }
             }
         }
 
@@ -337,100 +322,6 @@ impl Oracle {
             (None, Some(key)) => self.record_write(key, group, outcome),
             (None, None) => Ok(()),
         }
-    }
-
-    fn record_write(
-        &mut self,
-        key: Bytes,
-        group: GroupId,
-        outcome: WriteOutcome,
-    ) -> Result<(), Violation> {
-        let has_stored_result = matches!(outcome, WriteOutcome::Completed { .. });
-        let at = self.groups[&group].first_applied_at.last().copied().unwrap_or(0);
-        let (version, stored) = match outcome {
-            WriteOutcome::Put(version)
-            | WriteOutcome::Completed {
-                stored_result: StoredResult::Single(WriteResult::Put(version)),
-                is_replay: false,
-            } => (version, true),
-            WriteOutcome::Deleted(version) => (version, false),
-            WriteOutcome::Completed {
-                stored_result: StoredResult::Single(WriteResult::Touched(_)),
-                ..
-            } => {
-                let expires_at_ms =
-                    self.current(group, &key).and_then(|record| record.expires_at_ms);
-                let expiry = self.expiry(group, &key, expires_at_ms, at);
-                let writes = self.writes.get_mut(&key).and_then(|all| all.last_mut());
-                let writes = writes.expect("a touched key was written before");
-                writes.expiry = expiry;
-                return Ok(());
-            }
-            WriteOutcome::ConditionFailed(_)
-            | WriteOutcome::Truncate(_)
-            | WriteOutcome::Verify
-            | WriteOutcome::Scrub
-            | WriteOutcome::Compared { .. }
-            | WriteOutcome::Completed { .. }
-            | WriteOutcome::Rejected(_)
-            | WriteOutcome::Expired
-            | WriteOutcome::Ticked
-            | WriteOutcome::EventsKept { .. }
-            | WriteOutcome::EventsTrimmed
-            | WriteOutcome::Series(_)
-            | WriteOutcome::Restored(_)
-            | WriteOutcome::ReadOnly { .. }
-            | WriteOutcome::Blocked(_)
-            | WriteOutcome::Transaction(_)
-            | WriteOutcome::ReadOnlyPending
-            | WriteOutcome::ReadOnlySet(_) => return Ok(()),
-        };
-
-        let clock_ms = self.groups[&group].state.clock_ms;
-        let (value, expires_at_ms) = if stored {
-            let record = self.groups[&group].rows.records[&key].clone();
-            let record = Record::decode(record)
-                .map_err(|error| Violation::new("codec", error.to_string()))?;
-            let position = (key.clone(), version);
-            let before = self.values.insert(record.value.clone(), position);
-            if let Some((_, first)) = before.filter(|(other, _)| has_stored_result && *other == key)
-            {
-                let details = format!("{:?} took effect as {first} and as {version}", record.value);
-                return Err(Violation::new("once", details));
-            }
-            (Some(record.value), record.expires_at_ms)
-        } else {
-            (None, None)
-        };
-
-        let expiry = self.expiry(group, &key, expires_at_ms, at);
-        let writes = self.writes.entry(key.clone()).or_default();
-        i3_versions_increase(&key, writes.last().map(|last| last.version), version)?;
-        writes.push(AppliedWrite {
-            version,
-            value,
-            at,
-            clock_ms,
-            initial_expires_at_ms: expires_at_ms,
-            expiry,
-        });
-        Ok(())
-    }
-
-    /// Returns the TTL that a key has after a write. It is the previous TTL, if the write has kept that.
-    fn expiry(&self, group: GroupId, key: &Bytes, at_ms: Option<u64>, now: u64) -> Option<Expiry> {
-        let at_ms = at_ms?;
-        let previous = self.writes.get(key).and_then(|writes| writes.last()?.expiry);
-        let state = &self.groups[&group].state;
-        Some(previous.filter(|it| it.at_ms == at_ms).unwrap_or(Expiry {
-            group,
-            at_ms,
-            set_at_ms: state.clock_ms,
-            set_at_wall_ms: state.wall_ms(),
-            set_at: now,
-            reached_at: None,
-            has_changed_timeline: false,
-        }))
     }
 
     /// I5: compares a replica's digest at an applied index with the reference.
@@ -528,18 +419,6 @@ impl Oracle {
     }
 }
 
-/// I3: a version never decreases or repeats.
-fn i3_versions_increase(
-    key: &[u8],
-    last: Option<Version>,
-    version: Version,
-) -> Result<(), Violation> {
-    if last.is_none_or(|last| last < version) {
-        return Ok(());
-    }
-    Err(Violation::new("I3", format!("key {key:?}: version {version} after {last:?}")))
-}
-
 /// I4: at one (group, index) every replica has the same entry.
 fn i4_one_entry_per_index(
     group: GroupId,
@@ -584,14 +463,6 @@ fn i5_one_digest_per_index(
 #[must_use]
 pub fn digest_of_cluster(state: &ClusterState) -> Digest {
     Digest(xxhash_rust::xxh3::xxh3_128(&codec::encode(state)))
-}
-
-/// Splits a series into its writes, which must have the same effect when applied one by one.
-fn split_series(command: Command) -> Vec<Command> {
-    match command {
-        Command::Series(writes) => writes.into_iter().map(Command::Write).collect(),
-        other => vec![other],
-    }
 }
 
 fn fingerprint(entry: &Entry) -> u64 {

@@ -1,6 +1,6 @@
 //! The specification of transactions: one store that executes whole requests one after another.
 //!
-//! It shares no code with the partitions, and keeps every state that it has been in.
+//! It shares no code with the partitions, except for editing a value, and keeps every state that it has been in.
 
 use std::collections::BTreeMap;
 
@@ -104,7 +104,9 @@ impl SerialStore {
             _ if !holds => Some(Expected::ConditionFailed(current.map(|it| it.write))),
             Action::Read => Some(Expected::Read(current.cloned())),
             Action::Check => Some(Expected::Checked),
-            Action::Touch { .. } if current.is_none() => Some(Expected::Absent),
+            Action::Touch { .. } | Action::Patch { .. } if current.is_none() => {
+                Some(Expected::Absent)
+            }
             _ => None,
         }
     }
@@ -115,10 +117,12 @@ impl SerialStore {
         write: &Write,
         expiry_ms: impl Fn(&Bytes, u64) -> u64,
     ) -> Expected {
+        let kept = state.get(&write.key).and_then(|value| value.expires_at_ms);
         let expiry = |lifetime: &Lifetime| match lifetime {
             Lifetime::Unlimited => None,
             Lifetime::Millis(millis) => Some(expiry_ms(&write.key, *millis)),
-            Lifetime::Kept | Lifetime::Until(_) => panic!("simulated clients send only TTLs"),
+            Lifetime::Kept => kept,
+            Lifetime::Until(_) => panic!("simulated clients send only TTLs"),
         };
         let (bytes, expires_at_ms) = match (&write.action, state.remove(&write.key)) {
             (Action::Delete, _) => return Expected::Deleted,
@@ -131,6 +135,9 @@ impl SerialStore {
             (Action::Append { value, .. }, None) => (value.clone(), None),
             (Action::Append { value, .. }, Some(before)) => {
                 ([&before.bytes[..], value].concat().into(), before.expires_at_ms)
+            }
+            (Action::Patch { patch, lifetime }, Some(before)) => {
+                (patch.apply(&before.bytes), expiry(lifetime))
             }
             (action, _) => panic!("simulated clients do not send {action:?}"),
         };

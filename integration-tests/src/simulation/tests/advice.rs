@@ -14,11 +14,14 @@ use kvcore::cluster::{
     self, ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, Health, PlanProposal,
     Registration, SettingsChange, rollback_proposal,
 };
+use kvcore::message::FreeSpace;
 use kvcore::report::Reports;
-use kvcore::{GroupId, Revision};
-use placement::{NodeId, NodeName};
+use kvcore::{Event, GroupId, Level, Revision};
+use placement::{Change, NodeId, NodeName};
 
 use super::seeds::{run_all, seeds};
+use super::test_cluster::{FOREVER, TestCluster};
+use crate::simulation::node::EPOCH_MS;
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::{Outcome, Setup, Violation, World};
 
@@ -53,7 +56,7 @@ impl Trial {
     }
 
     fn view(&self) -> View {
-        View::at(Arc::new(self.state.clone()), self.now_ms)
+        View::at(Arc::new(self.state.clone()), EPOCH_MS + self.now_ms)
     }
 
     fn next_step(&self) -> Option<String> {
@@ -269,7 +272,28 @@ fn advice_is_accepted_and_leads_to_the_end() {
 
 #[test]
 fn no_drain_is_advised_if_a_repair_leaves_too_few_nodes() {
-    let outcome = run_with_advice(Setup::of_seed(17_804_069_075));
+    let setup =
+        Setup { initial_nodes: 4, partition_bits: 3, level: Level::NEWEST, ..Setup::scripted(1) };
+    let mut cluster = TestCluster::with(setup);
+    let hint_for_removing_n0 = |cluster: &TestCluster| {
+        let mut trial = Trial::of(&cluster.world).unwrap();
+        let rejection = trial.run("remove n0").unwrap_err();
+        rejection.problem(Some(&trial.view())).hint.unwrap()
+    };
+    assert_eq!(hint_for_removing_n0(&cluster), "kvctl drain n0");
 
-    assert_eq!(outcome.violation, None);
+    // The repair is blocked, because its targets have no space.
+    for node in 0..3 {
+        cluster.world.deliver(node, Event::FreeSpace(FreeSpace::Low));
+    }
+    cluster.world.kill(3, FOREVER / 2);
+    cluster.plan(&[Change::Remove(cluster.id(3))]);
+    cluster.wait_until("a blocked repair", |world| {
+        world.oracle.cluster().is_some_and(|state| state.blocked_repair().is_some())
+    });
+
+    assert_eq!(
+        hint_for_removing_n0(&cluster),
+        "choose or start a spare, then `kvctl replace n0 NEW`"
+    );
 }

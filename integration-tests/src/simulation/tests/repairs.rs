@@ -13,7 +13,8 @@ use super::seeds::{run_all, seeds};
 use super::test_cluster::TestCluster;
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::rng::Rng;
-use crate::simulation::{Outcome, Setup, World};
+use crate::simulation::sizes::{GIB, RESERVE_BYTES};
+use crate::simulation::{Outcome, Setup, Violation, World};
 
 /// Each zone has this many nodes more than it needs.
 const FAULTS_PER_ZONE: usize = 2;
@@ -25,15 +26,19 @@ enum Fault {
     Maintenance,
     StoppedForMaintenance,
     Disk(FreeSpace),
+    /// The disk has room for at most a few more replicas.
+    SmallDisk,
 }
 
-const FAULTS: [Fault; 6] = [
+const FAULTS: [Fault; 8] = [
     Fault::Dead,
     Fault::Dead,
     Fault::Maintenance,
     Fault::StoppedForMaintenance,
     Fault::Disk(FreeSpace::Low),
     Fault::Disk(FreeSpace::Full),
+    Fault::SmallDisk,
+    Fault::SmallDisk,
 ];
 
 impl Fault {
@@ -94,6 +99,8 @@ fn draw_faults(cluster: &TestCluster, rng: &mut Rng) -> Vec<(usize, Fault)> {
     // The first death may follow another fault.
     let first = rng.index(faults.len());
     faults.swap(0, first);
+    // A disk is small from the start.
+    faults.sort_by_key(|(_, fault)| *fault != Fault::SmallDisk);
     faults
 }
 
@@ -117,6 +124,11 @@ fn inject(cluster: &mut TestCluster, node: usize, fault: Fault) {
     if let Fault::Disk(free_space) = fault {
         cluster.world.deliver(node, Event::FreeSpace(free_space));
     }
+    if fault == Fault::SmallDisk {
+        let room_bytes = cluster.world.setup.seed % 12 * GIB;
+        let owned_bytes = cluster.world.owned_bytes(&cluster.cluster_state(), node);
+        cluster.world.nodes[node].disk_bytes = owned_bytes + RESERVE_BYTES + room_bytes;
+    }
     if fault.stops_process() {
         cluster.world.kill(node, NEVER);
     }
@@ -136,6 +148,24 @@ fn is_repaired(world: &World, partition: PartitionId, faults: &BTreeMap<NodeId, 
         && !configuration.is_joint()
         && !faults.contains(&Fault::Dead);
     lacks_majority || is_whole
+}
+
+fn replicas_fit_their_disks(world: &World) -> Result<(), Violation> {
+    for (number, node) in world.nodes.iter().enumerate() {
+        let votes_in = |partition: &PartitionId| {
+            let configuration = world.oracle.configuration(GroupId::of_partition(*partition));
+            configuration
+                .is_some_and(|it| it.voters.iter().any(|id| it.node_of(*id) == Some(node.id)))
+        };
+        let held = world.initial_state.ring.partition_bits().partitions().filter(votes_in);
+        let held_bytes: u64 = held.map(|partition| world.partition_bytes(partition)).sum();
+
+        if held_bytes + RESERVE_BYTES > node.disk_bytes {
+            let details = format!("n{number} holds {held_bytes} of {} bytes", node.disk_bytes);
+            return Err(Violation::new("disk-space", details));
+        }
+    }
+    Ok(())
 }
 
 fn run_with_lasting_faults(setup: Setup) -> Outcome {
@@ -173,15 +203,41 @@ fn run_with_lasting_faults(setup: Setup) -> Outcome {
     let all_repaired = |world: &World| {
         partitions.partitions().all(|partition| is_repaired(world, partition, &faults))
     };
-    let violation =
-        world.run_until(&format!("I23 after {faults:?}"), 120 * SECONDS, all_repaired).err();
+    let repaired = world.run_until(&format!("I23 after {faults:?}"), 120 * SECONDS, all_repaired);
+    let violation = repaired.and_then(|()| replicas_fit_their_disks(&world)).err();
     Outcome { counters: world.counters, trace: world.trace(), simulated: world.now, violation }
 }
 
 #[test]
 fn every_partition_with_a_majority_regains_its_replicas() {
-    let (counters, failures) = run_all(seeds(210), setup, run_with_lasting_faults);
+    let seeds = seeds(210);
+    let count = seeds.end - seeds.start;
+    let (counters, failures) = run_all(seeds, setup, run_with_lasting_faults);
 
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     assert!(counters.automatic_evictions > 0);
+    assert!(counters.repairs_around_small_disks > 0 || count < 20);
+}
+
+#[test]
+fn a_repair_spreads_its_replicas_around_a_small_disk() {
+    let setup = Setup { initial_nodes: 6, zones: 1, factor: Some(3), ..setup(0) };
+    let mut cluster = TestCluster::with(setup);
+    let delay = SettingsChange { repair_after_ms: Some(1000), ..SettingsChange::default() };
+    assert_eq!(cluster.execute(ClusterCommand::Configure(delay)), ClusterOutcome::Done);
+
+    // Two nodes have no room for another replica, so the others take more than their share.
+    let state = cluster.cluster_state();
+    for node in 1..3 {
+        let owned_bytes = cluster.world.owned_bytes(&state, node);
+        cluster.world.nodes[node].disk_bytes = owned_bytes + RESERVE_BYTES + GIB / 2;
+    }
+    inject(&mut cluster, 0, Fault::Dead);
+
+    let faults = BTreeMap::from([(cluster.id(0), Fault::Dead)]);
+    let partitions = state.ring.partition_bits();
+    cluster.wait_within(60 * SECONDS, "the repair", |world| {
+        partitions.partitions().all(|partition| is_repaired(world, partition, &faults))
+    });
+    assert_eq!(replicas_fit_their_disks(&cluster.world), Ok(()));
 }

@@ -99,7 +99,7 @@ impl Scenario {
 }
 
 fn view_of(cluster: &TestCluster) -> View {
-    View::at(cluster.cluster_state(), cluster.world.nodes[0].wall_ms(cluster.world.now))
+    cluster.world.admin_view(&cluster.cluster_state())
 }
 
 fn review(cluster: &TestCluster, changes: &[Change]) -> PlanPreview {

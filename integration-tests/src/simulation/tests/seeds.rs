@@ -99,19 +99,6 @@ pub fn run_all(
     (counters, failures)
 }
 
-/// A restarted leader knows only its own clock and a clock that is an hour behind, and its partition has no TTLs yet.
-#[test]
-fn a_first_ttl_ignores_a_clock_from_before_the_current_epoch() {
-    let setup = Setup { level: Level::INITIAL, ..Setup::of_seed(25_386_571_339) };
-    assert_eq!(run(setup).violation, None);
-}
-
-/// The cluster is upgraded from the first release, in which nodes do not exchange their clocks.
-#[test]
-fn a_leader_waits_for_other_clocks_after_the_upgrade_that_introduces_them() {
-    assert_eq!(run(Setup { level: Level::INITIAL, ..Setup::of_seed(167) }).violation, None);
-}
-
 #[test]
 fn every_invariant_holds_in_every_profile() {
     let seeds = seeds(SEEDS);
@@ -137,6 +124,9 @@ fn every_invariant_holds_in_every_profile() {
         ("duplicated messages", counters.messages_duplicated),
         ("reordered messages", counters.messages_reordered),
         ("lease reads", counters.lease_reads),
+        ("scans", counters.scans),
+        ("patches", counters.patches),
+        ("writes in series on several keys", counters.writes_in_multi_key_series),
         ("reads after a round", counters.round_reads),
         ("reads served by followers", counters.follower_reads),
         ("calls that missed their leader", counters.requests_misrouted),

@@ -136,15 +136,3 @@ fn every_invariant_holds_while_groups_fall_asleep_and_wake() {
     let (_, failures) = run_all(seeds(120), idle_setup, run);
     assert!(failures.is_empty(), "{} seeds failed: {failures:#?}", failures.len());
 }
-
-/// One node's clock is an hour behind, and a restarted node's first sample of another clock is late.
-#[test]
-fn restarts_beside_a_wrong_clock_do_not_shorten_ttls() {
-    assert_eq!(run(idle_setup(2_400_000_009)).violation, None);
-}
-
-/// A voter is dead, and the leader has started with a clock that is an hour ahead.
-#[test]
-fn a_pending_clock_step_does_not_lengthen_ttls() {
-    assert_eq!(run(idle_setup(23_943_943_379)).violation, None);
-}

@@ -3,6 +3,7 @@
 
 mod contention;
 mod pipelines;
+mod routing;
 mod script;
 mod seeds;
 

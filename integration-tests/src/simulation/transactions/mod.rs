@@ -2,7 +2,7 @@
 //! [`kvcore::routing`] code as `kvnode`.
 //!
 //! - `workload`: the clients, which have keys of their own;
-//! - `reads`: the reads of all clients; `watch`: a node's side of a watch;
+//! - `reads`: the reads of all clients, some by `scans`; `watch`: a node's side of a watch;
 //! - `cluster`, `network` and `router`: calls to a partition's leader, and their faults;
 //! - `replica`: the leader's side; `recovery`: its periodic sweeps;
 //! - `tasks`: the executor on which all of these run.
@@ -15,6 +15,7 @@ mod reads;
 mod recovery;
 mod replica;
 mod router;
+mod scans;
 mod tasks;
 mod watch;
 mod workload;

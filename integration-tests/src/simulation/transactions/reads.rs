@@ -1,5 +1,6 @@
 //! Serves the reads of simulated clients as a node's router does.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -30,11 +31,18 @@ impl World {
             false => stored.bytes.clone(),
         };
 
+        let is_scan = !stored.is_journal && self.rng.chance(60);
+        let scanned: BTreeSet<_> = self.keys.iter().map(|key| key.partition).collect();
         // A deposed leader must reject a direct read.
         let direct = self.rng.chance(400);
         self.spawn(node, async move |task| {
             let options = RequestOptions { direct, deadline: task.after(READ_TIMEOUT) };
-            let read = task.read(partition, key, options).await;
+            let read = if is_scan {
+                let scan = task.read_by_scan(&key, Vec::from_iter(scanned), options.deadline);
+                scan.await.map_err(RouteError::WaitEnded)
+            } else {
+                task.read(partition, key, options).await
+            };
             task.check(move |world| world.respond_to_read(attempt, read));
         });
     }

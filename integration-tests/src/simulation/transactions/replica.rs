@@ -38,6 +38,7 @@ impl Task {
         Ok(match call {
             Call::Write(command) => Served::Write(self.write(partition, command, deadline).await?),
             Call::Get(key) => Served::Get(self.serve_get(partition, &key, deadline).await?),
+            Call::Scan(range) => Served::Scan(self.serve_scan(partition, &range, deadline).await?),
             Call::Snapshot(request) => {
                 let limit = serve::SharedLimit::of([&request]);
                 let request = Arc::new(request);
@@ -112,7 +113,7 @@ impl Task {
     }
 
     /// Lets some time pass, and then reads a replica's rows. They are empty if they were swept.
-    async fn read_rows<T: Send + 'static>(
+    pub(super) async fn read_rows<T: Send + 'static>(
         &self,
         replica: &Replica,
         read: impl FnOnce(&RecordMap) -> T + Send + 'static,

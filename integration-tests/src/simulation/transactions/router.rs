@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvcore::listing::{KeyRange, ScanResult};
 use kvcore::partition::transaction::{Holder, Lock};
 use kvcore::partition::{Command, Prefixes, WriteOutcome};
 use kvcore::routing::{
@@ -25,6 +26,7 @@ use crate::simulation::world::World;
 pub enum Call {
     Write(Command),
     Get(Bytes),
+    Scan(KeyRange),
     Snapshot(SnapshotRequest),
     ResumeWrites(ReaderId),
     IsUncommitted(Holder),
@@ -44,6 +46,7 @@ pub enum Call {
 pub(super) enum Served {
     Write(WriteOutcome),
     Get(Option<Bytes>),
+    Scan(ScanResult),
     Snapshot(SnapshotResponse),
     ResumeWrites,
     IsUncommitted(bool),
@@ -56,6 +59,7 @@ pub(super) enum Served {
 #[derive(Clone, Copy, Debug)]
 pub enum CallFault {
     Delay(u64),
+    DelayResponse(u64),
     /// The call arrives in time, and again after this delay.
     Duplicate(u64),
     LoseRequest,
@@ -80,6 +84,7 @@ struct Envelope {
     call: Call,
     timeout: u64,
     response: Option<Oneshot<Result<Served, Rejection>>>,
+    response_delay: u64,
 }
 
 impl Task {
@@ -104,6 +109,7 @@ impl Task {
         let policy = match &call {
             Call::Write(command) => Policy::of_command(command),
             Call::Get(_)
+            | Call::Scan(_)
             | Call::Snapshot(_)
             | Call::ResumeWrites(_)
             | Call::IsUncommitted(_)
@@ -137,6 +143,7 @@ impl Task {
             call,
             timeout,
             response: Some(response.clone()),
+            response_delay: 0,
         };
         let sent = self.with(move |world| world.send_call(to, envelope)).await;
         sent.ok_or(CallError::NotSent(NotSent::Unreachable))?;
@@ -177,6 +184,9 @@ impl World {
         match self.call_fault(&envelope, to) {
             None => self.serve_call(to, envelope, latency),
             Some(CallFault::Delay(delay)) => self.serve_call(to, envelope, delay),
+            Some(CallFault::DelayResponse(response_delay)) => {
+                self.serve_call(to, Envelope { response_delay, ..envelope }, latency);
+            }
             Some(CallFault::Duplicate(delay)) => {
                 self.serve_call(to, Envelope { response: None, ..envelope.clone() }, delay);
                 self.serve_call(to, envelope, latency);
@@ -229,8 +239,8 @@ impl World {
     }
 
     fn serve_call(&mut self, node: usize, envelope: Envelope, delay: u64) {
-        let Envelope { from, partition, call, timeout, response } = envelope;
-        let latency = self.call_latency(node, from);
+        let Envelope { from, partition, call, timeout, response, response_delay } = envelope;
+        let latency = self.call_latency(node, from) + response_delay;
         self.spawn(node, async move |task| {
             task.sleep(delay).await;
             let served = task.serve(partition, call, task.after(timeout)).await;

@@ -71,7 +71,8 @@ impl<'a> Stream<'a> {
     fn new(task: &'a Task, connection: Connection) -> Option<Self> {
         let view = task.view().filter(|view| view.level >= Level::WATCHES_AND_TOKENS)?;
         let watched = (connection.scope, History::of(&view));
-        let (subscription, from) = (connection.subscription.clone(), connection.from.clone());
+        let subscription = connection.subscription.clone();
+        let from = connection.from.clone();
         let opening = Opening::new(watched, subscription, from, task.core_time());
 
         let mut limits = Limits::new(|time| time);
@@ -141,7 +142,8 @@ impl<'a> Stream<'a> {
             return Some(());
         }
 
-        let (node, now) = ((self.task.node_id, &self.pools), self.task.core_time());
+        let node = (self.task.node_id, &self.pools);
+        let now = self.task.core_time();
         match self.feeds.register(&mut self.opening, node, now, self.limits) {
             Ok(registered) => {
                 self.queue = Some(registered.queue);
@@ -201,7 +203,9 @@ impl<'a> Stream<'a> {
     }
 
     fn send_requests(&mut self) {
-        let (task, limits, now) = (self.task, self.limits, self.task.core_time());
+        let task = self.task;
+        let limits = self.limits;
+        let now = self.task.core_time();
         let prefix = &self.opening.subscription.prefix;
         self.feeds.due_report(|prefixes| _ = prefixes.insert(prefix), now);
 
@@ -225,7 +229,8 @@ impl<'a> Stream<'a> {
     }
 
     fn apply(&mut self, response: Response) {
-        let (now, limits) = (self.task.core_time(), self.limits);
+        let now = self.task.core_time();
+        let limits = self.limits;
         if let Some(queue) = self.queue.as_mut().filter(|_| self.pools.queues.is_full()) {
             queue.rewind();
             self.task.update(|world| world.counters.watch_rewinds += 1);
@@ -292,9 +297,11 @@ impl Task {
         prefixes: Option<Prefixes>,
         wait: Duration,
     ) -> EventsFound {
-        let (node, until) = (self.node, self.now() + wait);
+        let node = self.node;
+        let until = self.now() + wait;
         loop {
-            let (cursors, prefixes) = (cursors.clone(), prefixes.clone());
+            let cursors = cursors.clone();
+            let prefixes = prefixes.clone();
             let read =
                 move |world: &mut World| world.read_events(node, &cursors, prefixes.as_ref());
             let found = self.with(read).await;

@@ -10,8 +10,8 @@ use kvcore::GroupId;
 use kvcore::Level;
 use kvcore::partition::transaction::{CutId, Failure};
 use kvcore::partition::{
-    Action, Command, Condition, IdempotencyKey, Lifetime, Record, StoredResult, Write,
-    WriteOutcome, WriteResult,
+    Action, Command, Condition, IdempotencyKey, Lifetime, Patch, StoredResult, Write, WriteOutcome,
+    WriteResult,
 };
 use kvcore::routing::RequestOptions;
 use kvcore::routing::reads::read_as_follower;
@@ -19,6 +19,7 @@ use kvcore::transaction::cut::HOLD_TIMEOUT;
 use kvcore::transaction::driver::{self, Allowance, Cluster, cleanup};
 use kvcore::transaction::runtime::Runtime;
 use kvcore::transaction::{Outcome, StepError, Transaction};
+use placement::PartitionId;
 
 use super::cluster::Error;
 use super::router::{Call, Served};
@@ -85,6 +86,12 @@ impl World {
                 self.start_cut(node, is_instant, delay);
                 continue;
             }
+            let may_group =
+                self.level_of(node) >= Level::MULTI_KEY_SERIES && self.histories.is_none();
+            if may_group && self.transactions.rng.chance(80) {
+                self.send_series(node, delay);
+                continue;
+            }
             let operation = self.draw_operation(node);
             let is_retried =
                 matches!(operation, Operation::Transaction { has_idempotency_key: true, .. })
@@ -148,8 +155,51 @@ impl World {
     /// Picks a random node. Returns `None` if it is down, or its feature level is too low.
     fn pick_coordinator(&mut self) -> Option<usize> {
         let node = self.transactions.rng.index(self.nodes.len());
-        let view = self.nodes[node].process.as_ref()?.core.view()?;
-        (view.level >= Level::TRANSACTIONS).then_some(node)
+        (self.level_of(node) >= Level::TRANSACTIONS).then_some(node)
+    }
+
+    fn level_of(&self, node: usize) -> Level {
+        self.view_of(node).map_or(Level::INITIAL, |view| view.level)
+    }
+
+    /// Sends independent writes to the keys of one partition as one command, as a batch does.
+    fn send_series(&mut self, node: usize, delay: u64) {
+        let all = self.oracle.transactions.keys().clone();
+        let drawn = self.transactions.rng.index(all.len());
+        let partition = *all.values().nth(drawn).expect("the index is in range");
+        let keys: Vec<Bytes> = all.keys().filter(|key| all[*key] == partition).cloned().collect();
+
+        let mut requests = Vec::new();
+        let mut writes = Vec::new();
+        for key in keys.iter().cycle().take(2 + self.transactions.rng.index(2)) {
+            let write = self.draw_write(node, key.clone(), 4..12);
+            let request = self.oracle.transactions.add_request(Operation::Write(write.clone()));
+            self.oracle.transactions.note_sent(request, self.now + delay);
+            requests.push(request);
+            writes.push(write);
+        }
+
+        self.spawn(node, async move |task| {
+            task.sleep(delay).await;
+            let call = Call::Write(Command::Series(writes));
+            let served = task.route(partition, call, task.after(REQUEST_TIMEOUT)).await;
+            task.check(move |world| {
+                for (index, request) in requests.into_iter().enumerate() {
+                    let part = match &served {
+                        Ok(Served::Write(WriteOutcome::Series(outcomes))) => {
+                            world.counters.writes_in_multi_key_series += 1;
+                            Ok(Served::Write(outcomes[index].clone()))
+                        }
+                        other => other.clone(),
+                    };
+                    world
+                        .oracle
+                        .transactions
+                        .check_outcome(request, &outcome_of(partition, part))?;
+                }
+                Ok(())
+            });
+        });
     }
 
     fn draw_operation(&mut self, node: usize) -> Operation {
@@ -168,14 +218,14 @@ impl World {
         match rng.index(20) {
             0..2 => Operation::Get(first),
             2 => Operation::FollowerGet(first),
-            3..6 => Operation::Write(self.draw_write(first, 4..12)),
+            3..6 => Operation::Write(self.draw_write(node, first, 4..12)),
             6..10 => {
-                let writes = keys.into_iter().map(|key| self.draw_write(key, 0..4)).collect();
+                let writes = keys.into_iter().map(|key| self.draw_write(node, key, 0..4)).collect();
                 Operation::Transaction { writes, has_idempotency_key: false }
             }
             _ => {
                 let mut writes: Vec<_> =
-                    keys.into_iter().map(|key| self.draw_write(key, 1..12)).collect();
+                    keys.into_iter().map(|key| self.draw_write(node, key, 1..12)).collect();
                 if self.transactions.rng.chance(200) {
                     // A read of the transaction's own write.
                     writes.extend(Operation::Get(first).writes());
@@ -203,12 +253,13 @@ impl World {
     }
 
     /// Draws an operation on a key. The `kinds` below 4 change nothing.
-    fn draw_write(&mut self, key: Bytes, kinds: std::ops::Range<u64>) -> Write {
+    fn draw_write(&mut self, node: usize, key: Bytes, kinds: std::ops::Range<u64>) -> Write {
         let group = GroupId::of_partition(self.oracle.transactions.keys()[&key]);
         // What the client would have read just before.
         let current = self.oracle.current(group, &key);
         let unchanged =
-            current.map_or(Condition::Absent, |Record { version, .. }| Condition::Version(version));
+            current.as_ref().map_or(Condition::Absent, |record| Condition::Version(record.version));
+        let may_patch = self.level_of(node) >= Level::PARTIAL_VALUES;
         self.transactions.values += 1;
         let value = Bytes::from(format!("t{};", self.transactions.values));
         let rng = &mut self.transactions.rng;
@@ -221,6 +272,12 @@ impl World {
         let (action, condition) = match rng.within(&kinds) {
             0..3 => (Action::Read, Condition::Always),
             3 => (Action::Check, unchanged),
+            6 | 9 if may_patch => {
+                self.counters.patches += 1;
+                let lifetime = if rng.chance(500) { Lifetime::Kept } else { lifetime };
+                let before = current.map(|record| record.value).unwrap_or_default();
+                (Action::Patch { patch: replace_middle(&before, &value), lifetime }, condition)
+            }
             4..7 => (Action::Put { value, content_type, lifetime }, condition),
             7..10 => (Action::Append { value, content_type, value_bytes_max: u32::MAX }, condition),
             10 if rng.chance(500) => (Action::Touch { lifetime }, condition),
@@ -284,7 +341,7 @@ impl Task {
                     received_ms: self.clock_ms(),
                     window_ms: IDEMPOTENCY_WINDOW_MS,
                     is_packed: false,
-                    hashes_long_key: false,
+                    hashes_long_key: self.level() >= Level::HASHED_IDEMPOTENCY_ROWS,
                 };
                 let idempotency_key =
                     has_idempotency_key.then(|| idempotency_key.for_batch(self.level()));
@@ -317,20 +374,30 @@ impl Task {
                 }
             }
         };
-        match self.route(partition, call, deadline).await {
-            Ok(Served::Get(record)) => read(record),
-            Ok(Served::Write(WriteOutcome::Completed {
-                stored_result: StoredResult::Single(result),
-                ..
-            })) => match result.is_success() {
-                true => Outcome::Committed(vec![result]),
-                false => Outcome::Failed(Failure { position: 0, result }),
-            },
-            Err(Error(StepError::Unknown)) => Outcome::Unknown,
-            Ok(Served::Write(WriteOutcome::ReadOnly { .. })) | Err(_) => {
-                Outcome::NotApplied(partition)
-            }
-            Ok(other) => unreachable!("a single-key request has returned {other:?}"),
-        }
+        outcome_of(partition, self.route(partition, call, deadline).await)
     }
+}
+
+/// Returns the outcome of the transaction that is equivalent to a single-key request.
+fn outcome_of(partition: PartitionId, served: Result<Served, Error>) -> Outcome {
+    match served {
+        Ok(Served::Get(record)) => Outcome::Committed(vec![WriteResult::Read(record)]),
+        Ok(Served::Write(WriteOutcome::Completed {
+            stored_result: StoredResult::Single(result),
+            ..
+        })) => match result.is_success() {
+            true => Outcome::Committed(vec![result]),
+            false => Outcome::Failed(Failure { position: 0, result }),
+        },
+        Err(Error(StepError::Unknown)) => Outcome::Unknown,
+        Ok(Served::Write(WriteOutcome::ReadOnly { .. })) | Err(_) => Outcome::NotApplied(partition),
+        Ok(other) => unreachable!("a single-key request has returned {other:?}"),
+    }
+}
+
+/// Returns a patch that replaces the middle third of a value.
+fn replace_middle(before: &[u8], middle: &[u8]) -> Patch {
+    let third = before.len() / 3;
+    let after = [&before[..third], middle, &before[2 * third..]].concat();
+    Patch::between(before, &after)
 }
