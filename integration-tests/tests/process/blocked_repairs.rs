@@ -65,6 +65,23 @@ async fn a_repair_finds_other_targets_when_one_stops_for_maintenance() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn maintenance_cancels_the_eviction_of_a_dead_node_until_it_ends() -> anyhow::Result<()> {
+    let held = HoldFile::new("")?;
+    let cluster = with_three_in_a_zone(held.options()?).await?;
+
+    held.set("verified")?;
+    cluster.node(N4).kill()?;
+    wait_plan(&cluster, "the repair", 1, PLAN_DEADLINE, |_| true).await?;
+    eventually(&cluster, "node maintenance on n4", 0, "").await?;
+    held.release()?;
+    eventually(&cluster, "migrate ls", 0, "aborted").await?;
+
+    expect(&cluster, "node maintenance off n4", 0, "").await?;
+    wait_plan(&cluster, "the second repair", 2, PLAN_DEADLINE, PlanRecord::is_serving).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn plans_go_around_a_full_disk_and_a_review_keeps_its_restrictions() -> anyhow::Result<()> {
     let mut cluster = with_three_in_a_zone(ClusterOptions::default()).await?;
     let ledger = fill(&cluster).await?;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use kvadmin::commands::CommandRejection;
 use kvadmin::commands::staging::resolve_name;
+use kvadmin::commands::{CommandRejection, plan_cancelled_by_maintenance};
 use kvadmin::view::View;
 use kvcore::Level;
 use kvcore::cluster::{ClusterCommand, ClusterRejection};
@@ -46,6 +46,10 @@ pub async fn set_maintenance(
         submit(service, ClusterCommand::SetMaintenance { node, on }, deadline).await?;
     }
     wait_until_visible(service, |state| state.maintenance.contains(&node) == on).await;
+    if on {
+        cancel_eviction(service, node, deadline).await?;
+    }
+
     loop {
         let reports = survey::reports(service, deadline).await;
         let replicas = reports.get(&node).map_or(&[][..], |report| &report.replicas);
@@ -55,6 +59,20 @@ pub async fn set_maintenance(
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Cancels the unpublished plan that would evict a node in maintenance.
+async fn cancel_eviction(
+    service: &dyn AdminService,
+    node: NodeId,
+    deadline: Instant,
+) -> Result<(), CommandError> {
+    let view = current_view(service).await?;
+    let Some(plan) = plan_cancelled_by_maintenance(&view, node) else { return Ok(()) };
+
+    submit(service, ClusterCommand::Cancel { plan, at_ms: view.wall_ms() }, deadline).await?;
+    wait_until_visible(service, |state| state.plan(plan).is_none_or(|it| !it.is_moving())).await;
+    Ok(())
 }
 
 async fn begin(
