@@ -1,12 +1,15 @@
 //! The preview of staged changes: the plan, its disk space and duration, and what may fail while it
 //! runs.
 
+use std::collections::BTreeMap;
+
 use kvapi::plans::{Achieved, DraftAnswer, Flow, NodeChange, PlanPreview, Remark};
 use kvcore::cluster;
 use kvcore::decisions::survey::Tolerance;
 use migration::PlanId;
 use placement::{
-    Balance, Change, Hindrance, NodeId, NodeMovement, PlanWarning, Ring, RingPlan, check_protection,
+    Balance, Change, Hindrance, NodeId, NodeMovement, PartitionId, PlanWarning, Ring, RingPlan,
+    check_protection,
 };
 
 use super::draft::{DISK_SPACE, Draft, Prepared};
@@ -181,18 +184,34 @@ fn cancelled_by(view: &View, plan: &RingPlan) -> Option<PlanId> {
 /// Returns the transfers by source and target.
 fn flows(view: &View, prepared: &Prepared) -> Vec<Flow> {
     let Prepared { plan, sizes, .. } = prepared;
-    let flow = |flow: &placement::ReplicaFlow| Flow {
-        source: name_of(view, flow.source),
-        target: name_of(view, flow.target),
-        copies: flow.copies,
-        bytes: sizes.of_partitions(&flow.partitions),
-    };
-    let mut flows: Vec<(String, Flow)> =
-        plan.flows.iter().map(|it| (zone_of(plan, it.target), flow(it))).collect();
+    let mut transfers: BTreeMap<(NodeId, NodeId), Vec<PartitionId>> = BTreeMap::new();
+    for flow in &plan.flows {
+        for partition in &flow.partitions {
+            let source = live_source(view, *partition, flow.source);
+            transfers.entry((source, flow.target)).or_default().push(*partition);
+        }
+    }
+
+    let mut flows = Vec::new();
+    for ((source, target), partitions) in transfers {
+        let flow = Flow {
+            source: name_of(view, source),
+            target: name_of(view, target),
+            copies: partitions.len() as u32,
+            bytes: sizes.of_partitions(&partitions),
+        };
+        flows.push((zone_of(plan, target), flow));
+    }
     let sort_key =
         |(zone, flow): &(String, Flow)| (zone.clone(), flow.target.clone(), flow.source.clone());
     flows.sort_by_key(sort_key);
     flows.into_iter().map(|(_, flow)| flow).collect()
+}
+
+/// Replaces the planner's choice of a source if that node is down, and another owner is not.
+fn live_source(view: &View, partition: PartitionId, planned: NodeId) -> NodeId {
+    let mut candidates = std::iter::once(planned).chain(view.owners(partition));
+    candidates.find(|node| !view.state.is_down(*node)).unwrap_or(planned)
 }
 
 fn zone_of(plan: &RingPlan, node: NodeId) -> String {

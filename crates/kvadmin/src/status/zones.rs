@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use placement::{NodeSpec, RingPlan, Zone};
+use kvcore::cluster::node_state;
+use placement::{NodeSpec, NodeState, RingPlan, Zone};
 
 use super::words::{all_of, sorted};
 use crate::view::View;
@@ -52,7 +53,10 @@ pub fn suspicious(view: &View) -> Vec<String> {
     for spare in view.state.nodes.values().map(|it| &it.registration) {
         let is_unexpected =
             !zones.contains(&spare.zone) && (has_enough || spare.zone.as_str() == DEFAULT);
-        if is_unexpected && !view.state.is_needed(spare.id) && !view.state.is_down(spare.id) {
+        let may_join = node_state(&view.state, spare.id) == NodeState::Spare
+            && !view.state.is_needed(spare.id)
+            && !view.state.is_down(spare.id);
+        if is_unexpected && may_join {
             warnings.push(format!(
                 "{} is in zone {}, which has no member: check its --zone before it joins",
                 spare.name, spare.zone
@@ -73,4 +77,29 @@ fn names_in(nodes: &[NodeSpec], zone: &Zone) -> String {
 
 fn letters_and_digits(zone: &Zone) -> String {
     zone.as_str().to_lowercase().replace(|it: char| !it.is_alphanumeric(), "")
+}
+
+#[cfg(test)]
+mod tests {
+    use kvcore::cluster::Departure;
+    use placement::NodeId;
+
+    use super::*;
+    use crate::test_cluster::{first_view, name, view_of};
+
+    #[test]
+    fn a_node_in_a_new_zone_gets_no_advice_to_join_once_it_is_evicted() {
+        let node = NodeId::from_u128(4);
+        let mut state = (*first_view().state).clone();
+        let mut record = state.nodes[&NodeId::from_u128(1)].clone();
+        record.registration.id = node;
+        record.registration.name = name("n4");
+        record.registration.zone = Zone::parse("z4").unwrap();
+        state.nodes.insert(node, record);
+        assert_eq!(suspicious(&view_of(state.clone())).len(), 1);
+
+        let departure = Departure { name: name("n4"), is_evicted: true, epoch: state.epoch() };
+        state.departed.insert(node, departure);
+        assert_eq!(suspicious(&view_of(state)), [""; 0]);
+    }
 }

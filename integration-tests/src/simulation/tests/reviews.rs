@@ -165,3 +165,12 @@ fn status_lists_an_alarm_once_if_all_nodes_raise_it() {
     let alarms = status::status(&view, Duration::ZERO, &reports, false).alarms;
     assert_eq!(alarms.len(), 1, "{alarms:?}");
 }
+
+#[test]
+fn a_review_lists_no_dead_node_as_a_sender() {
+    let changes = |it: &TestCluster, spare| vec![it.join(spare)];
+    let (cluster, changes) = Scenario { members: 3, dead: &[0], changes }.set_up();
+
+    let flows = review(&cluster, &changes).flows;
+    assert!(!flows.is_empty() && flows.iter().all(|flow| flow.source != "n0"), "{flows:?}");
+}
