@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use kvadmin::commands::staging::to_stage;
 use kvadmin::commands::{CommandRejection, default_plan};
-use kvadmin::status::{self, draft::prepare};
+use kvadmin::status;
+use kvadmin::status::draft::{Basis, DiskRule, DraftRejection, Prepared, prepare_with};
 use kvadmin::view::View;
 use kvapi::plans::{ChangeRequest, PlanAction};
 use kvcore::cluster::{
@@ -32,6 +33,7 @@ struct Trial {
     state: ClusterState,
     reports: Reports,
     now_ms: u64,
+    disk_rule: DiskRule,
     /// The commands sent to group 0.
     commands: Vec<ClusterCommand>,
 }
@@ -49,7 +51,13 @@ impl Trial {
         }
         let health = |node| if reports.contains_key(node) { Health::Up } else { Health::Down };
         let health = state.nodes.keys().map(|node| (*node, health(node))).collect();
-        let mut trial = Self { state, reports, now_ms: world.now / MILLIS, commands: Vec::new() };
+        let mut trial = Self {
+            state,
+            reports,
+            now_ms: world.now / MILLIS,
+            disk_rule: DiskRule::Enforce,
+            commands: Vec::new(),
+        };
         trial.execute(ClusterCommand::SetHealth(health)).ok()?;
         trial.commands.clear();
         (!trial.reports.is_empty()).then_some(trial)
@@ -63,14 +71,14 @@ impl Trial {
         let view = self.view();
         let mut status = status::status(&view, Duration::ZERO, &self.reports, false);
         if !self.state.draft.is_empty()
-            && let Err(rejection) = prepare(&view, &self.state.draft, self.reports.clone())
+            && let Err(rejection) = self.prepare(&self.state.draft)
         {
             status::add_rejection(&mut status, &view, &rejection);
         }
         status.hint
     }
 
-    /// Returns all advice that an operator can get in this state.
+    /// Returns the advice of `status` and `migrate why`.
     fn advice(&self) -> Vec<String> {
         let view = self.view();
         let mut advice: Vec<String> = self.next_step().into_iter().collect();
@@ -79,6 +87,13 @@ impl Trial {
             advice.extend(why.causes.into_iter().filter_map(|cause| cause.command));
             advice.extend(why.plan.and_then(|plan| plan.command));
         }
+        advice
+    }
+
+    /// Returns the hints with which mistaken commands are rejected.
+    fn hints(&self) -> Vec<String> {
+        let view = self.view();
+        let mut advice = Vec::new();
         let names = self.state.nodes.values().map(|it| &it.registration.name);
         let mistakes = names.flat_map(|name| [format!("remove {name}"), format!("join {name}")]);
         let of_plans = ["cancel", "rollback", "end-grace"].map(|it| format!("migrate {it}"));
@@ -170,13 +185,20 @@ impl Trial {
         }
         let view = self.view();
         let changes = to_stage(&view, &changes)?;
-        prepare(&view, &[&self.state.draft[..], &changes].concat(), self.reports.clone())?;
+        if words.contains(&"--ignore-disk-space") {
+            self.disk_rule = DiskRule::Ignore;
+        }
+        self.prepare(&[&self.state.draft[..], &changes].concat())?;
         self.execute(ClusterCommand::StageAll(changes))?;
         if is_now { self.apply() } else { Ok(()) }
     }
 
+    fn prepare(&self, draft: &[Change]) -> Result<Prepared, DraftRejection> {
+        prepare_with(&self.view(), draft, self.reports.clone(), self.disk_rule, Basis::Fresh)
+    }
+
     fn apply(&mut self) -> Result<(), CommandRejection> {
-        let plan = prepare(&self.view(), &self.state.draft, self.reports.clone())?.plan;
+        let plan = self.prepare(&self.state.draft)?.plan;
         self.execute(ClusterCommand::Apply(Box::new(PlanProposal::of(&plan, self.now_ms))))
     }
 
@@ -215,7 +237,11 @@ impl Trial {
 
 fn check_advice(world: &World) -> Result<(), Violation> {
     let Some(trial) = Trial::of(world) else { return Ok(()) };
-    trial.advice().iter().try_for_each(|advice| trial.clone().follow(advice))
+    trial.advice().iter().try_for_each(|advice| trial.clone().follow(advice))?;
+
+    // A hint is given without the nodes' reports. The command that it names reports a lack of space itself.
+    let trial = Trial { disk_rule: DiskRule::Ignore, ..trial };
+    trial.hints().iter().try_for_each(|hint| trial.clone().follow(hint))
 }
 
 /// Checks that an operator who only ever follows the next step ends with nothing left to do.
