@@ -88,7 +88,12 @@ async fn the_end_of_a_grace_period_deletes_no_write_that_only_the_drained_node_h
     ensure!(count(&restored, "lost").await? == KEYS);
     cluster.node(0).start()?;
     wait_alarm(&cluster, 1, "history-differs", "kvctl scrub --repair n1").await?;
-    kvctl_ok(&cluster, &["scrub", "--repair", "n1", "--yes"]).await?;
+    // The alarm may date from before the restart, and n1 may not be reachable yet.
+    wait_for("n1 to report its replicas", READY_DEADLINE, async || {
+        let repair = kvctl_ok(&cluster, &["scrub", "--repair", "n1", "--yes"]).await;
+        repair.map_err(|error| format!("{error:#}"))
+    })
+    .await?;
     ensure!(cluster.node(0).wait_exit(PLAN_DEADLINE).await?.success());
     wait_check(&cluster, PLAN_DEADLINE).await?;
     cluster.finish().and(restored.finish())
