@@ -24,13 +24,18 @@ pub async fn start(arguments: &[&str], partitions: u32) -> anyhow::Result<Cluste
     Cluster::start(ClusterOptions { arguments, partitions, ..ClusterOptions::default() }).await
 }
 
+/// Returns a long key that does not compress.
+pub fn key(prefix: &str, number: u64) -> String {
+    let hash =
+        |part| format!("{:016x}", placement::key_hash(format!("{number} {part}").as_bytes()));
+    format!("{prefix}-{}", (0..30).map(hash).collect::<String>())
+}
+
 /// Writes keys through the first node.
 pub async fn fill(cluster: &Cluster, ledger: &Ledger, prefix: &str) -> anyhow::Result<()> {
     let mut caller = Caller::new(&cluster.addresses()[..1]);
     for number in 0..KEYS {
-        let hash =
-            |part| format!("{:016x}", placement::key_hash(format!("{number} {part}").as_bytes()));
-        let key = format!("{prefix}-{}", (0..30).map(hash).collect::<String>());
+        let key = key(prefix, number);
         let version = caller.put_with_retries(key.as_bytes(), number).await?;
         ledger.record(key, number, Outcome::Written(version))?;
     }
@@ -80,10 +85,20 @@ pub fn table_of(cluster: &Cluster, node: usize, family: &str) -> anyhow::Result<
 }
 
 pub fn flip(path: &Path, percent: usize) -> anyhow::Result<()> {
+    let bytes = fs::read(path)?;
+    flip_byte(path, &bytes, bytes.len() * percent / 100)
+}
+
+/// Damages the block of a table file that has the first occurrence of `text`.
+pub fn flip_in(path: &Path, text: &str) -> anyhow::Result<()> {
+    let bytes = fs::read(path)?;
+    let at = bytes.windows(text.len()).position(|window| window == text.as_bytes());
+    flip_byte(path, &bytes, at.with_context(|| format!("{} lacks {text}", path.display()))?)
+}
+
+fn flip_byte(path: &Path, bytes: &[u8], at: usize) -> anyhow::Result<()> {
     use std::os::unix::fs::FileExt;
 
-    let bytes = fs::read(path)?;
-    let at = bytes.len() * percent / 100;
     let file = fs::File::options().write(true).open(path)?;
     Ok(file.write_all_at(&[bytes[at] ^ 1], at as u64)?)
 }

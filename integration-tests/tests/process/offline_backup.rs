@@ -232,8 +232,11 @@ async fn a_bad_block_costs_only_its_keys_and_lost_marks_need_partial() -> anyhow
     let (_, unmarked) = backup(&all, &[])?;
     ensure!(unmarked.status.code() == Some(19), "{unmarked:?}");
 
+    // The files differ in size, so an offset would not always hit the same keys on every node.
+    let key = crate::damaged_disks::key("a", 0);
     for node in 0..3 {
-        crate::damaged_disks::flip(&crate::damaged_disks::table_of(&cluster, node, "data")?, 20)?;
+        let table = crate::damaged_disks::table_of(&cluster, node, "data")?;
+        crate::damaged_disks::flip_in(&table, &key[100..116])?;
     }
     let (_, partial) = backup(&all, &["--partial".as_ref()])?;
     let text = String::from_utf8_lossy(&partial.stdout);
