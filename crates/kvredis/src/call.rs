@@ -242,6 +242,18 @@ impl Call {
         }
     }
 
+    /// Returns whether the call needs only the keys that it names, so that a script can make it.
+    pub(crate) fn is_transactional(&self) -> bool {
+        matches!(
+            self,
+            Self::Immediate(_)
+                | Self::Key(_)
+                | Self::Keys(..)
+                | Self::MultiSet(_)
+                | Self::CopyOrRename(_)
+        )
+    }
+
     /// Whether all keys of the call share a tag.
     #[must_use]
     pub fn has_one_tag(&self) -> bool {

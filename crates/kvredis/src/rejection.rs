@@ -6,26 +6,54 @@ use bytes::Bytes;
 use crate::reply::Reply;
 use crate::table::name_of;
 
-/// Redis commands that ringkv does not support. All other names are counted together, because a
-/// client can send any text.
-const UNSUPPORTED: &str = "acl asking bgrewriteaof bgsave bitcount bitfield bitop bitpos blmove \
-    blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin debug dump fcall fcall_ro function geoadd \
-    geodist geopos georadius geosearch getbit hexpire hpexpire httl lastsave latency lcs lindex \
-    linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset ltrim memory migrate module \
-    monitor move object pfadd pfcount pfmerge psubscribe publish pubsub punsubscribe randomkey \
-    readwrite replicaof restore role rpop rpoplpush rpush rpushx sadd save scard sdiff sentinel \
-    setbit shutdown sinter sismember slowlog smembers smismember smove sort spop spublish \
-    srandmember srem sscan ssubscribe subscribe sunion swapdb unsubscribe wait xack xadd xautoclaim \
-    xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xtrim zadd zcard zcount \
-    zincrby zinterstore zpopmax zpopmin zrange zrangebylex zrangebyscore zrank zrem zremrangebyrank \
-    zremrangebyscore zrevrange zrevrangebyscore zrevrank zscan zscore zunionstore";
+/// The commands of Redis and Valkey that ringkv does not support, and that their scripts can call. Names
+/// that are in neither list are counted together, because a client can send any text.
+const UNSUPPORTED: &str = "asking bitcount bitfield bitfield_ro bitop bitpos blmove blmpop blpop \
+    brpop brpoplpush bzmpop bzpopmax bzpopmin delex digest dump geoadd geodist geohash geopos \
+    georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore getbit \
+    hexpire hexpireat hexpiretime hgetdel hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl \
+    hsetex httl lastsave lcs lindex linsert llen lmove lmpop lolwut lpop lpos lpush lpushx lrange \
+    lrem lset ltrim memory migrate move msetex object pfadd pfcount pfmerge publish pubsub \
+    randomkey readwrite restore rpop rpoplpush rpush rpushx sadd scard sdiff sdiffstore sentinel \
+    setbit sinter sintercard sinterstore sismember slowlog smembers smismember smove sort sort_ro \
+    spop spublish srandmember srem sscan sunion sunionstore swapdb wait waitaof xack xackdel xadd \
+    xautoclaim xclaim xdel xdelex xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange \
+    xsetid xtrim zadd zcard zcount zdiff zdiffstore zincrby zinter zintercard zinterstore \
+    zlexcount zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex zrangebyscore \
+    zrangestore zrank zrem zremrangebylex zremrangebyrank zremrangebyscore zrevrange \
+    zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion zunionstore";
+
+/// The unsupported commands that Redis does not allow in scripts either.
+const UNSUPPORTED_NOSCRIPT: &str = "acl bgrewriteaof bgsave debug failover fcall fcall_ro function \
+    latency module monitor psubscribe punsubscribe replicaof role save shutdown slaveof ssubscribe \
+    subscribe sunsubscribe unsubscribe";
+
+/// The start of the error for a supported command that a script cannot call.
+const NOT_IN_SCRIPTS: &str = "ERR not supported: a script cannot call";
 
 /// Returns the name under which a request is counted, from a fixed set.
 #[must_use]
 pub fn name(request: &[Bytes]) -> &'static str {
     let word = request.first().map_or(&[][..], |word| word);
-    let unsupported = || UNSUPPORTED.split(' ').find(|it| it.as_bytes().eq_ignore_ascii_case(word));
+    let unsupported = || find(UNSUPPORTED, word).or_else(|| find(UNSUPPORTED_NOSCRIPT, word));
     name_of(word).or_else(unsupported).unwrap_or("other")
+}
+
+fn find(names: &'static str, word: &[u8]) -> Option<&'static str> {
+    names.split(' ').find(|name| name.as_bytes().eq_ignore_ascii_case(word))
+}
+
+/// Returns the error for a script's call of a command that Redis would execute, but ringkv lacks.
+pub(crate) fn missing_in_script(word: &[u8]) -> Option<Reply> {
+    let name = find(UNSUPPORTED, word)?.to_ascii_uppercase();
+    Some(Reply::error(format_args!(
+        "Unknown Redis command called from script: {name} is not supported"
+    )))
+}
+
+/// Returns the error for a script's call of a command that ringkv supports only outside scripts.
+pub(crate) fn not_in_scripts(request: &[Bytes]) -> Reply {
+    Reply::Error(format!("{NOT_IN_SCRIPTS} {}", name(request).to_ascii_uppercase()))
 }
 
 /// Returns the reason that a valid Redis command is unsupported here, without the command's
@@ -36,6 +64,10 @@ pub fn reason(reply: &Reply) -> Option<&str> {
     // redis-py and redis-cli probe for these on every connection, and work without them.
     let probes = ["ERR unknown subcommand 'MAINT_NOTIFICATIONS'", "ERR unknown subcommand 'DOCS'"];
     if probes.iter().any(|probe| text.starts_with(probe)) {
+        return None;
+    }
+    // The node that has run the script has counted the command itself.
+    if text.starts_with(NOT_IN_SCRIPTS) {
         return None;
     }
     let with_arguments = ["ERR unknown command", "ERR unknown subcommand"];

@@ -21,9 +21,9 @@ pub fn note(name: &'static str, reason: &str) {
     }
 }
 
-/// Counts the unknown commands that scripts have called.
+/// Counts the unsupported commands that scripts have called.
 pub fn note_in_scripts(names: &[&'static str]) {
-    names.iter().for_each(|name| note(name, "a script called an unknown command"));
+    names.iter().for_each(|name| note(name, "scripts cannot call it"));
 }
 
 /// The counts since the process started.

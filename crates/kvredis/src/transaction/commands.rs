@@ -13,7 +13,7 @@ use crate::hash::is_hash;
 use crate::operation::{Effect, Event, Operation, wrong_type};
 use crate::reply::Reply;
 use crate::script::{Halt, Interpreter, no_script};
-use crate::table::{Origin, name_of, parse_in_script};
+use crate::table::{Origin, is_valid_key, name_of, parse_in_script};
 use crate::{rejection, strings};
 
 pub(super) struct Executor<'e, 'a> {
@@ -22,6 +22,24 @@ pub(super) struct Executor<'e, 'a> {
     pub rejected: &'e mut Vec<&'static str>,
     pub guard: &'e Guard<'e>,
     pub scope: Scope,
+}
+
+/// The errors that a script's commands have returned.
+#[derive(Default)]
+struct ScriptErrors {
+    /// Whether a command has failed that Redis would have executed.
+    has_unsupported: bool,
+    /// The last error that Redis would have returned too.
+    last_ordinary: Option<String>,
+}
+
+impl ScriptErrors {
+    /// Returns whether an unsupported command may have caused a script to end with this reply.
+    fn is_unsupported(&self, reply: &Reply) -> bool {
+        let Reply::Error(text) = reply else { return false };
+        let is_ordinary = self.last_ordinary.as_ref().is_some_and(|error| text.starts_with(error));
+        self.has_unsupported && !is_ordinary
+    }
 }
 
 impl Executor<'_, '_> {
@@ -68,19 +86,23 @@ impl Executor<'_, '_> {
         let is_read_only = eval.is_read_only || script.is_read_only();
         let origin = Origin { now_ms: self.workspace.context().now_ms, database };
         let mut stop = None;
+        let mut errors = ScriptErrors::default();
         let mut host = |words: &[Bytes]| {
             let reply = self
                 .check_guard()
-                .and_then(|()| self.called_by_script(words, origin, is_read_only));
+                .and_then(|()| self.called_by_script(words, origin, is_read_only, &mut errors));
             reply.map_err(|cause| {
                 stop = Some(cause);
                 Halt(Reply::Null)
             })
         };
         let reply = interpreter.run(script, &eval.names, &eval.arguments, &mut host);
-        match stop {
-            Some(stop) => Err(stop),
-            None => reply.map_err(|Halt(error)| Stop::Rejected(error)),
+        match (stop, reply) {
+            (Some(stop), _) => Err(stop),
+            (None, Err(Halt(error))) => Err(Stop::Rejected(error)),
+            // The application has never seen Redis stop at this point, so it cannot expect partial writes.
+            (None, Ok(error)) if errors.is_unsupported(&error) => Err(Stop::Rejected(error)),
+            (None, Ok(reply)) => Ok(reply),
         }
     }
 
@@ -89,21 +111,48 @@ impl Executor<'_, '_> {
         words: &[Bytes],
         origin: Origin,
         is_read_only: bool,
+        errors: &mut ScriptErrors,
     ) -> Result<Reply, Stop> {
-        if words.first().and_then(|word| name_of(word)).is_none() {
-            let name = rejection::name(words);
-            if !self.rejected.contains(&name) {
-                self.rejected.push(name);
-            }
+        let name = words.first().map_or(&[][..], |name| name);
+        let is_unknown = name_of(name).is_none();
+        if is_unknown {
+            self.count_rejected(words);
         }
-        match parse_in_script(words, origin, is_read_only) {
-            Ok(call) => match self.command(call)? {
-                // The value size is also a limit, and a script that exceeds a limit changes
-                // nothing.
-                error if is_too_long(&error) => Err(Stop::Rejected(error)),
-                reply => Ok(reply),
+
+        let (reply, is_unsupported) = match parse_in_script(words, origin, is_read_only) {
+            Ok(call) if !call.is_transactional() => {
+                self.count_rejected(words);
+                (rejection::not_in_scripts(words), true)
+            }
+            Ok(call) => {
+                let has_invalid_key = call.key_uses().iter().any(|used| !is_valid_key(used.key));
+                (self.command(call)?, has_invalid_key)
+            }
+            Err(error) => match rejection::missing_in_script(name) {
+                Some(error) => (error, true),
+                None => {
+                    let is_unsupported = error.is_unsupported();
+                    (error, is_unsupported)
+                }
             },
-            Err(error) => Ok(error),
+        };
+
+        // The value size is also a limit, and a script that exceeds a limit changes nothing.
+        if is_too_long(&reply) {
+            return Err(Stop::Rejected(reply));
+        }
+        if is_unsupported {
+            errors.has_unsupported = true;
+        } else if let Reply::Error(text) = &reply {
+            errors.last_ordinary = Some(text.clone());
+        }
+        Ok(reply)
+    }
+
+    fn count_rejected(&mut self, words: &[Bytes]) {
+        let name = rejection::name(words);
+        if !self.rejected.contains(&name) {
+            self.rejected.push(name);
         }
     }
 

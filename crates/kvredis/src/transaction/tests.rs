@@ -205,7 +205,7 @@ fn a_script_is_limited_by_its_token_and_by_read_only_mode() {
         ("eval set,{t}r,1 0", true),
         ("eval copy,{t}w,{t}w2 0", true),
         ("eval_ro set,{t}w,1 0", true),
-        ("eval flushall 0", true),
+        ("eval_ro flushall 0", true),
     ];
     for (line, fails) in cases {
         let limited = Transaction { scopes: Some(scopes.clone()), ..transaction(&[line]) };
@@ -294,4 +294,42 @@ proptest! {
         let state = ["mget {t}a {t}b", "pttl {t}a", "pttl {t}b", "type {t}a", "type {t}b"];
         prop_assert_eq!(together.run(&state), apart.run(&state));
     }
+}
+
+#[test]
+fn a_script_that_fails_on_an_unsupported_command_writes_nothing() {
+    let unsupported = ["sadd,{t}s,1", "ZUNION,1,{t}z", "keys,*", "scan,0", "flushdb", "select,1"];
+    for command in unsupported.into_iter().chain(["copy,{t}a,{t}b,db,1", "set,,1"]) {
+        let mut partition = Partition::new();
+        let verdict = partition.run(&["SET {t}b 1", &format!("EVAL set,{{t}}a,1;{command} 0")]);
+
+        assert!(matches!(verdict, Verdict::Rejected(_)), "{command}: {verdict:?}");
+        assert_eq!([partition.read(b"{t}a"), partition.read(b"{t}b")], [None, None], "{command}");
+    }
+}
+
+#[test]
+fn a_script_keeps_its_writes_if_redis_would_fail_too_or_if_it_recovers() {
+    for rest in
+        ["nosuch", "subscribe,a", "hget,{t}a,f", "sadd,{t}s,1;hget,{t}a,f", "sadd,{t}s,1;ping"]
+    {
+        let mut partition = Partition::new();
+        let verdict = partition.run(&[&format!("EVAL set,{{t}}a,1;{rest} 0")]);
+
+        assert!(matches!(verdict, Verdict::Committed(_)), "{rest}: {verdict:?}");
+        assert!(partition.read(b"{t}a").is_some(), "{rest}");
+    }
+}
+
+#[test]
+fn a_command_that_scripts_cannot_call_is_named_and_counted_once() {
+    let partition = Partition::new();
+    let mut source = |key: &Bytes| Ok(partition.read(key));
+    let mut round = Round::new(partition.context(), &mut source);
+    let result = round.run(&transaction(&["EVAL sadd,s,1;keys,* 0"]), &mut Commands, &|_| true);
+
+    let error = Reply::error("not supported: a script cannot call KEYS");
+    assert_eq!(crate::rejection::reason(&error), None);
+    assert_eq!(result.unwrap().verdict, Verdict::Rejected(error));
+    assert_eq!(round.rejected(), ["sadd", "keys"]);
 }
