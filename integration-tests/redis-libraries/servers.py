@@ -11,10 +11,10 @@ from support import HOST, Server, wait_until
 
 
 @contextmanager
-def run_redis(directory: Path, *arguments: str) -> Iterator[Server]:
+def run_redis(directory: Path, *arguments: str, binary: str = "redis-server") -> Iterator[Server]:
     reservation, port = reserve_ports()
     log = directory / "redis.log"
-    command = ["redis-server", "--bind", HOST, "--port", str(port), "--save", ""]
+    command = [binary, "--bind", HOST, "--port", str(port), "--save", ""]
     command += ["--cluster-port", str(port + 1), *arguments]
 
     def is_listening() -> bool:

@@ -69,8 +69,8 @@ def test_random_commands_have_the_same_replies_and_effects(servers: Servers, num
 def test_every_command_is_generated(pair: Pair) -> None:
     supported = {name.text.decode().upper() for name in pair[1].call("COMMAND", "LIST").items}
     generated = {template.split()[0] for template in DATA + QUEUED + ALONE} | {"MULTI", "WATCH"}
-    # A standalone Redis rejects the first two, and the last ends the connection.
-    assert supported - generated == {"CLUSTER", "READONLY", "QUIT"}
+    # A standalone Redis 7.0 rejects the first three, and the last ends the connection.
+    assert supported - generated == {"CLUSTER", "READONLY", "DELIFEQ", "QUIT"}
 
 
 @pytest.mark.parametrize("difference", DIFFERENCES, ids=lambda it: it.applies.__name__)

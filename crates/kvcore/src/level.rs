@@ -237,6 +237,9 @@ impl Level {
     /// Nodes with full disks are the last choice for group 0's voters.
     pub const VOTERS_WITH_SPACE: Self = Self(18);
 
+    /// Redis has `SET IFEQ`, `DELIFEQ` and `HSCAN NOVALUES`.
+    pub const VALKEY_COMMANDS: Self = Self(18);
+
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::RESUMED_COMPARISONS;
 

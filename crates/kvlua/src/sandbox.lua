@@ -299,6 +299,7 @@ for name, library in pairs({
 }) do
   globals[name] = view(library, hidden_metatable)
 end
+globals.server = globals.redis -- Valkey's name for the library.
 
 local string_metatable = getmetatable("")
 string_metatable.__index = strings

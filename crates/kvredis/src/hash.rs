@@ -64,6 +64,8 @@ pub enum HashRead {
         /// Whether the values are returned too.
         with_values: bool,
     },
+    /// `HSCAN` with `NOVALUES`. Since feature level 18.
+    ScanFields(Option<Bytes>),
 }
 
 /// A command that changes a hash.
@@ -95,7 +97,12 @@ impl HashRead {
                 decode(record, |field, _| _ = fields.insert(field))?;
                 return Ok(Reply::count(fields.len()));
             }
-            Self::All | Self::Fields | Self::Values | Self::Scan(_) | Self::Random { .. } => {
+            Self::All
+            | Self::Fields
+            | Self::Values
+            | Self::Scan(_)
+            | Self::ScanFields(_)
+            | Self::Random { .. } => {
                 return Ok(Hash::of(record)?.read(self));
             }
         };
@@ -186,11 +193,15 @@ impl Hash {
             HashRead::Values => {
                 Reply::Array(self.in_order().map(|(_, value)| bulk(value)).collect())
             }
-            HashRead::Scan(pattern) => {
+            HashRead::Scan(pattern) | HashRead::ScanFields(pattern) => {
                 let matches = |field| pattern.as_ref().is_none_or(|it| glob::matches(it, field));
                 let found = self.in_order().filter(|(field, _)| matches(field));
-                let found = found.flat_map(|(field, value)| [bulk(field), bulk(value)]);
-                Reply::Array(vec![Reply::text("0"), Reply::Array(found.collect())])
+                let items = if matches!(read, HashRead::Scan(_)) {
+                    found.flat_map(|(field, value)| [bulk(field), bulk(value)]).collect()
+                } else {
+                    found.map(|(field, _)| bulk(field)).collect()
+                };
+                Reply::Array(vec![Reply::text("0"), Reply::Array(items)])
             }
             HashRead::Random { count, with_values } => self.random(*count, *with_values).bounded(),
         }

@@ -90,6 +90,7 @@ impl ServerInfo {
                 vec![
                     format!("redis_version:{REDIS_VERSION}"),
                     "redis_mode:standalone".to_owned(),
+                    format!("arch_bits:{}", usize::BITS),
                     format!("ringkv_version:{version}"),
                     format!("ringkv_node:{node}"),
                     format!("run_id:{}", self.id()),

@@ -151,7 +151,17 @@ pub enum OperationKind {
         expiry: Expiry,
         condition: Condition,
     },
+    /// `SET IFEQ`: stores a value if the key has the expected value.
+    PutIfEqual {
+        value: Bytes,
+        expiry: Expiry,
+        expected: Bytes,
+        /// Whether the reply is the previous value.
+        returns_value: bool,
+    },
     Delete,
+    /// `DELIFEQ`: deletes the key if it has this value.
+    DeleteIfEqual(Bytes),
     /// `GETDEL`.
     GetAndDelete,
     /// `INCRBY` and its variants.
@@ -216,6 +226,8 @@ impl Operation {
             self.kind,
             OperationKind::Lookup(_)
                 | OperationKind::ReadHash(_)
+                | OperationKind::PutIfEqual { .. }
+                | OperationKind::DeleteIfEqual(_)
                 | OperationKind::GetAndSet { .. }
                 | OperationKind::GetAndDelete
                 | OperationKind::GetAndExpire(_)
@@ -226,6 +238,18 @@ impl Operation {
     #[must_use]
     pub fn writes(&self) -> bool {
         !matches!(self.kind, OperationKind::Lookup(_) | OperationKind::ReadHash(_))
+    }
+
+    /// Returns the feature level from which every node can execute the operation.
+    #[must_use]
+    pub fn since(&self) -> Level {
+        let is_from_valkey = matches!(
+            self.kind,
+            OperationKind::PutIfEqual { .. }
+                | OperationKind::DeleteIfEqual(_)
+                | OperationKind::ReadHash(HashRead::ScanFields(_))
+        );
+        if is_from_valkey { Level::VALKEY_COMMANDS } else { Level::INITIAL }
     }
 
     /// Returns how many of a batch's writes the operation may take in a [group](crate::pipeline).
@@ -256,6 +280,8 @@ impl Operation {
         matches!(
             self.kind,
             OperationKind::GetAndSet { .. }
+                | OperationKind::PutIfEqual { .. }
+                | OperationKind::DeleteIfEqual(_)
                 | OperationKind::GetAndDelete
                 | OperationKind::Append(_)
                 | OperationKind::Overwrite { .. }
@@ -303,6 +329,8 @@ impl Operation {
 
         Effect::Write(match &self.kind {
             OperationKind::Lookup(_)
+            | OperationKind::PutIfEqual { .. }
+            | OperationKind::DeleteIfEqual(_)
             | OperationKind::Overwrite { .. }
             | OperationKind::Persist
             | OperationKind::IncrementFloat(_)
@@ -353,9 +381,23 @@ impl Operation {
             Effect::Replace(self.write(action, unchanged), reply)
         };
         let content_type = || record.and_then(|record| record.content_type.clone());
+        let has_value = |expected: &Bytes| record.is_some_and(|record| record.value == *expected);
 
         Ok(match &self.kind {
             OperationKind::Lookup(lookup) => Effect::Reply(lookup.reply(record, context.now_ms)),
+            OperationKind::PutIfEqual { value, expiry, expected, returns_value } => {
+                let previous = returns_value.then(|| Lookup::Value.reply(record, context.now_ms));
+                if !has_value(expected) {
+                    return Ok(Effect::Reply(previous.unwrap_or(Reply::Null)));
+                }
+
+                let lifetime = expiry.lifetime(context);
+                let put = Action::Put { value: value.clone(), content_type: None, lifetime };
+                Effect::Replace(self.write(put, unchanged), previous.unwrap_or(Reply::OK))
+            }
+            OperationKind::DeleteIfEqual(expected) if has_value(expected) => {
+                Effect::Replace(self.write(Action::Delete, unchanged), Reply::flag(true))
+            }
             OperationKind::Overwrite { offset, part } => {
                 let before = record.map(|record| &record.value[..]).unwrap_or_default();
                 if part.is_empty() {
@@ -393,9 +435,9 @@ impl Operation {
             OperationKind::Persist if expires_at_ms.is_some() => {
                 Effect::Write(self.expire(Expiry::Never, unchanged, context))
             }
-            OperationKind::Expire(_, _) | OperationKind::Persist => {
-                Effect::Reply(Reply::flag(false))
-            }
+            OperationKind::Expire(_, _)
+            | OperationKind::Persist
+            | OperationKind::DeleteIfEqual(_) => Effect::Reply(Reply::flag(false)),
             // The existing value made the conditional write fail. If the key has been deleted
             // since, try again.
             OperationKind::GetAndSet { .. } => match record {
@@ -440,6 +482,8 @@ impl Operation {
                 _ => result_unavailable(),
             },
             OperationKind::Lookup(_)
+            | OperationKind::PutIfEqual { .. }
+            | OperationKind::DeleteIfEqual(_)
             | OperationKind::Overwrite { .. }
             | OperationKind::IncrementFloat(_)
             | OperationKind::ReadHash(_)
@@ -485,6 +529,8 @@ impl Operation {
             | OperationKind::Expire(_, _)
             | OperationKind::Persist => Effect::Read,
             OperationKind::Lookup(_)
+            | OperationKind::PutIfEqual { .. }
+            | OperationKind::DeleteIfEqual(_)
             | OperationKind::Increment(_)
             | OperationKind::Append(_)
             | OperationKind::Overwrite { .. }

@@ -58,6 +58,7 @@ rows! {
     "append" 3 "write denyoom fast" ONE_KEY keys::append;
     "decr" 2 "write denyoom fast" ONE_KEY keys::decr;
     "decrby" 3 "write denyoom fast" ONE_KEY keys::decrby;
+    "delifeq" 3 "write fast" ONE_KEY keys::delifeq;
     "expireat" -3 "write fast" ONE_KEY expiry::expireat;
     "expiretime" 2 "readonly fast" ONE_KEY expiry::expiretime;
     "getdel" 2 "write fast" ONE_KEY keys::getdel;

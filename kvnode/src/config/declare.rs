@@ -155,6 +155,8 @@ settings! {
     redis_pipeline: Pipeline = Pipeline::Ordered;
     /// Allow FLUSHALL, and FLUSHDB in database 0. Both delete the keys of HTTP clients too.
     redis_allow_flush: bool = false;
+    /// Reject CLUSTER as a standalone Redis does, for clients that would otherwise switch to their cluster mode.
+    redis_reject_cluster: bool = false;
     /// Address that CLUSTER SLOTS returns to Redis Cluster clients; defaults to the address that the client connected
     /// to.
     advertise_redis_addr: Option<HostPort> = None;
@@ -388,6 +390,7 @@ impl Config {
             cross_tag: self.redis_cross_tag,
             pipeline: self.redis_pipeline,
             allows_flush: self.redis_allow_flush,
+            rejects_cluster: self.redis_reject_cluster,
             advertised: advertised.map(|address| (address.host().to_owned(), address.port())),
         }
     }

@@ -20,7 +20,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Resources", &["memory_bytes", "cpus", "nodes_per_machine", "shards", "worker_threads"]),
     ("Logging", &["log_level", "log_format", "slow_request_threshold"]),
-    ("Redis", &["redis_cross_tag", "redis_pipeline", "redis_allow_flush"]),
+    ("Redis", &["redis_cross_tag", "redis_pipeline", "redis_allow_flush", "redis_reject_cluster"]),
     (
         "Client limits",
         &[

@@ -7,7 +7,8 @@ use toml::Value;
 use super::declare::Config;
 
 const SHARED: [&str; 3] = ["value_bytes_max", "allow_origin", "host_names"];
-const SHARED_WITH_REDIS: [&str; 3] = ["redis_cross_tag", "redis_pipeline", "redis_allow_flush"];
+const SHARED_WITH_REDIS: [&str; 4] =
+    ["redis_cross_tag", "redis_pipeline", "redis_allow_flush", "redis_reject_cluster"];
 
 impl Config {
     /// Returns these settings in a form that is equal if their effect is. Lists are sorted, and separated by commas.

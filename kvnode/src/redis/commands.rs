@@ -2,6 +2,7 @@
 //! connection.
 
 use bytes::Bytes;
+use kvcore::Level;
 use kvredis::operation::OperationKind;
 use kvredis::transaction::Step;
 use kvredis::{Call, Database, Operation, Origin, Reply};
@@ -32,7 +33,22 @@ pub struct Commands<'a> {
 impl RedisServer {
     /// Parses a request, resolving relative expiry times against the node's clock.
     pub(super) fn parse(&self, words: &[Bytes], database: Database) -> Result<Call, Reply> {
-        kvredis::parse(words, Origin { now_ms: self.frontend.service().clock_ms(), database })
+        let now_ms = self.frontend.service().clock_ms();
+        let call = kvredis::parse(words, Origin { now_ms, database })?;
+
+        if let Call::Key(operation) = &call
+            && operation.since() > Level::INITIAL
+        {
+            self.require_level(operation.since())?;
+        }
+        Ok(call)
+    }
+
+    /// Checks that all nodes can execute a command of this feature level.
+    pub(super) fn require_level(&self, level: Level) -> Result<(), Reply> {
+        self.frontend.require_level(level, "this command").map_err(|error| {
+            Reply::unsupported(format_args!("{}; run `kvctl upgrade finish`", error.detail))
+        })
     }
 
     /// Whether commands and transactions on keys with different tags are atomic.

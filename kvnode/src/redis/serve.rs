@@ -49,6 +49,8 @@ pub struct RedisOptions {
     pub pipeline: Pipeline,
     /// Whether database 0 can be flushed.
     pub allows_flush: bool,
+    /// Whether `CLUSTER` fails, as on a standalone Redis.
+    pub rejects_cluster: bool,
     /// The host and port advertised to Redis Cluster clients. `None` advertises the address that
     /// the client connected to.
     pub advertised: Option<(String, u16)>,

@@ -129,6 +129,9 @@ impl Session {
             call::Session::ConfigGet(names) => {
                 Ok(server.server_info(self.local).config_get(&names))
             }
+            call::Session::Cluster(_) if server.options.rejects_cluster => {
+                Err(Reply::error("This instance has cluster support disabled"))
+            }
             call::Session::Cluster(query) => Ok(server.server_info(self.local).cluster(query)),
             // The connection closes after the reply.
             call::Session::Quit => Ok(Reply::OK),

@@ -28,10 +28,7 @@ pub struct Transactions<'a> {
 impl Transactions<'_> {
     /// Checks that all nodes can run transactions.
     pub fn require_level(self) -> Result<(), Reply> {
-        let level = self.server.frontend.require_level(Level::REDIS_TRANSACTIONS, "this command");
-        level.map_err(|it| {
-            Reply::unsupported(format_args!("{}; run `kvctl upgrade finish`", it.detail))
-        })
+        self.server.require_level(Level::REDIS_TRANSACTIONS)
     }
 
     /// Checks the keys that a call names, and the caller's access to them. The leader checks the

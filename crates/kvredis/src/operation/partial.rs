@@ -49,7 +49,8 @@ impl PartialRead {
                 HashRead::Get(text)
                 | HashRead::Exists(text)
                 | HashRead::ValueLength(text)
-                | HashRead::Scan(Some(text)),
+                | HashRead::Scan(Some(text))
+                | HashRead::ScanFields(Some(text)),
             ) => text.len(),
             Self::Hash(_) | Self::Lookup(_) => 0,
         }

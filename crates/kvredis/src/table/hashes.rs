@@ -1,7 +1,7 @@
 //! Parses hash commands.
 
 use super::keys::on_key;
-use super::keyspace::scan_options;
+use super::keyspace::{ScanOptions, scan_options};
 use super::{Arguments, number_within, syntax};
 use crate::call::Call;
 use crate::hash::{HashRead, HashWrite};
@@ -51,7 +51,9 @@ pub(super) fn hvals(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn hscan(arguments: &Arguments<'_>) -> Parsed {
-    read(arguments, HashRead::Scan(scan_options(arguments, 2)?.pattern))
+    let ScanOptions { scan, omits_values } = scan_options(arguments, 2)?;
+    let kind = if omits_values { HashRead::ScanFields } else { HashRead::Scan };
+    read(arguments, kind(scan.pattern))
 }
 
 pub(super) fn hset(arguments: &Arguments<'_>) -> Parsed {

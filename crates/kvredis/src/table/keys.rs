@@ -55,6 +55,10 @@ pub(super) fn getdel(arguments: &Arguments<'_>) -> Parsed {
     on_key(arguments, OperationKind::GetAndDelete)
 }
 
+pub(super) fn delifeq(arguments: &Arguments<'_>) -> Parsed {
+    on_key(arguments, OperationKind::DeleteIfEqual(arguments.word(2)))
+}
+
 pub(super) fn append(arguments: &Arguments<'_>) -> Parsed {
     on_key(arguments, OperationKind::Append(arguments.word(2)))
 }
@@ -119,10 +123,11 @@ pub(super) fn getset(arguments: &Arguments<'_>) -> Parsed {
     on_key(arguments, OperationKind::GetAndSet { value, expiry, condition })
 }
 
-/// `SET key value [NX | XX] [GET] [EX seconds | PX millis | EXAT time | PXAT time | KEEPTTL]`
+/// `SET key value [NX | XX | IFEQ value] [GET] [EX seconds | PX millis | EXAT time | PXAT time | KEEPTTL]`
 pub(super) fn set(arguments: &Arguments<'_>) -> Parsed {
     let mut condition = Condition::Always;
     let mut expiry: Option<(Vec<u8>, Option<usize>)> = None;
+    let mut expected = None;
     let mut returns_value = false;
     let mut position = 3;
 
@@ -131,6 +136,11 @@ pub(super) fn set(arguments: &Arguments<'_>) -> Parsed {
         let new = match &word[..] {
             b"nx" => Condition::Absent,
             b"xx" => Condition::Present,
+            b"ifeq" if expected.is_none() && position + 1 < arguments.words.len() => {
+                position += 1;
+                expected = Some(arguments.word(position));
+                condition
+            }
             b"get" => {
                 returns_value = true;
                 condition
@@ -148,7 +158,8 @@ pub(super) fn set(arguments: &Arguments<'_>) -> Parsed {
             _ => return syntax(),
         };
 
-        if condition != Condition::Always && condition != new {
+        let has_two_conditions = expected.is_some() && new != Condition::Always;
+        if has_two_conditions || (condition != Condition::Always && condition != new) {
             return syntax();
         }
         condition = new;
@@ -163,6 +174,13 @@ pub(super) fn set(arguments: &Arguments<'_>) -> Parsed {
         }
     };
 
+    if let Some(expected) = expected {
+        let value = arguments.word(2);
+        return on_key(
+            arguments,
+            OperationKind::PutIfEqual { value, expiry, expected, returns_value },
+        );
+    }
     if returns_value {
         return on_key(
             arguments,

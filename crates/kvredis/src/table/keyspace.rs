@@ -10,19 +10,36 @@ type Parsed = Result<Call, Reply>;
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 pub(super) fn scan(arguments: &Arguments<'_>) -> Parsed {
-    scan_options(arguments, 1).map(Call::Scan)
+    scan_options(arguments, 1).map(|options| Call::Scan(options.scan))
+}
+
+pub(super) struct ScanOptions {
+    pub scan: Scan,
+    /// `NOVALUES`, which only `HSCAN` accepts.
+    pub omits_values: bool,
 }
 
 /// Parses the cursor at a position, and the options after it.
-pub(super) fn scan_options(arguments: &Arguments<'_>, position: usize) -> Result<Scan, Reply> {
+pub(super) fn scan_options(
+    arguments: &Arguments<'_>,
+    position: usize,
+) -> Result<ScanOptions, Reply> {
     /// Larger than in Redis, where a page needs no round trip to other nodes.
     const COUNT_DEFAULT: u32 = 100;
     let words = &arguments.words[position..];
     let cursor = std::str::from_utf8(&words[0]).ok().and_then(|text| text.parse().ok());
     let cursor = cursor.ok_or_else(|| Reply::error("invalid cursor"))?;
     let mut scan = Scan { cursor, pattern: None, count: COUNT_DEFAULT, kind: None };
-    for option in words[1..].chunks(2) {
-        let [word, operand] = option else { return syntax() };
+    let mut omits_values = false;
+
+    let mut options = words[1..].iter();
+    while let Some(word) = options.next() {
+        if arguments.name == "hscan" && word.eq_ignore_ascii_case(b"novalues") {
+            omits_values = true;
+            continue;
+        }
+
+        let Some(operand) = options.next() else { return syntax() };
         match &word.to_ascii_lowercase()[..] {
             b"match" => scan.pattern = Some(pattern(operand)?).filter(|pattern| pattern != "*"),
             b"count" => match number(operand)? {
@@ -35,7 +52,7 @@ pub(super) fn scan_options(arguments: &Arguments<'_>, position: usize) -> Result
             _ => return syntax(),
         }
     }
-    Ok(scan)
+    Ok(ScanOptions { scan, omits_values })
 }
 
 fn pattern(word: &Bytes) -> Result<Bytes, Reply> {

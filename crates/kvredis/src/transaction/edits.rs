@@ -56,6 +56,8 @@ pub(super) fn edit(
         | OperationKind::Persist => None,
         // These operations need the whole string. On a hash they fail without reading its value.
         OperationKind::Lookup(_)
+        | OperationKind::PutIfEqual { .. }
+        | OperationKind::DeleteIfEqual(_)
         | OperationKind::GetAndSet { .. }
         | OperationKind::GetAndDelete
         | OperationKind::Increment(_)
