@@ -365,3 +365,15 @@ def test_an_address_has_one_owner_and_the_index_matches_the_records(cluster: Clu
         index = [(it, owner.text) for it in addresses if (owner := client.get(f"email/{it}"))]
     assert records == index
     assert len(index) == 3
+
+
+def test_a_counter_stays_within_its_bounds(client: Client) -> None:
+    key = uuid.uuid4().hex
+    assert client.incr(key, 2, min=0, max=2) == 2
+    with pytest.raises(ConditionFailedError, match="above the maximum of 2"):
+        client.incr(key, max=2)
+    with pytest.raises(ConditionFailedError, match="below the minimum of 0") as failure:
+        client.txn([Incr(f"{key}/payee", 3), Incr(key, -3, min=0)])
+
+    assert failure.value.operation == 1
+    assert client.get(f"{key}/payee") is None

@@ -179,6 +179,7 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::Cache => zipfian::cache::against_split(&mut run, zipfian::Delay::None),
         Case::CacheZones => zipfian::cache::against_split(&mut run, zipfian::Delay::Zones),
         Case::ManyReaders => zipfian::cache::many_readers(&mut run),
+        Case::Transfers => zipfian::transfers::run(&mut run),
         Case::Wide => zipfian::wide::run(&mut run),
         Case::SickNode => resilience::sick::against_stopped(&mut run),
         Case::NoFalseAlarm => resilience::sick::no_false_alarm(&mut run),

@@ -126,6 +126,8 @@ pub enum Case {
     ManyReaders,
     /// Transactions of 1,000 keys, alone and beside transfers.
     Wide,
+    /// Transfers between zipfian accounts, with `transact` and with bounded increments.
+    Transfers,
     /// A slow or stalled node, compared with a stopped node.
     SickNode,
     /// Ten minutes of heavy load, in which no node may be called sick.
@@ -180,7 +182,9 @@ impl Case {
             | Self::CoordinatorKilled
             | Self::Hold
             | Self::HoldManyPartitions => Part::Transactions,
-            Self::Cache | Self::CacheZones | Self::ManyReaders | Self::Wide => Part::Zipfian,
+            Self::Cache | Self::CacheZones | Self::ManyReaders | Self::Wide | Self::Transfers => {
+                Part::Zipfian
+            }
             Self::SickNode
             | Self::NoFalseAlarm
             | Self::Overload
@@ -255,6 +259,7 @@ impl Case {
             Self::IdempotentPut => "CPU time of an idempotent put",
             Self::Locks => "Fifty waiters for a lock",
             Self::CleanRestart => "A clean restart",
+            Self::Transfers => "Transfers between popular accounts",
             Self::Wide => "Transactions of 1,000 keys beside transfers",
         }
     }

@@ -73,6 +73,13 @@ async fn count(client: &Client) -> Result<(), ClientError> {
 }
 // ANCHOR_END: counter
 
+// ANCHOR: bounds
+async fn book(client: &Client) -> Result<i64, ClientError> {
+    let bounds = kvapi::Bounds::at_most(3);
+    Ok(client.increment_within(b"booked", 2, bounds, &IncrementOptions::default()).await?.0)
+}
+// ANCHOR_END: bounds
+
 // ANCHOR: batch
 async fn order(client: &Client) -> Result<(), ClientError> {
     let order = BatchOp {
@@ -186,6 +193,8 @@ pub async fn run(nodes: &str) -> Result<(), Box<dyn Error>> {
     log_in(&client).await?;
     client.delete(b"views", Precondition::None).await?;
     count(&client).await?;
+    client.delete(b"booked", Precondition::None).await?;
+    book(&client).await?;
     client.delete(b"{bakery}/order/1", Precondition::None).await?;
     order(&client).await?;
     open_accounts(&client).await?;

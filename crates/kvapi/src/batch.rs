@@ -1,6 +1,7 @@
 //! `POST /v1/batch`: many operations in one request.
 
 use std::fmt;
+use std::marker::PhantomData;
 
 use base64::Engine;
 use base64::alphabet::STANDARD;
@@ -58,16 +59,20 @@ pub struct BatchRequest {
 
 /// Deserializes at most [`BATCH_OPS_MAX`] operations. Stops early, because a small operation takes
 /// many times its JSON size in memory.
-pub(crate) fn deserialize_ops<'de, D: Deserializer<'de>>(ops: D) -> Result<Vec<BatchOp>, D::Error> {
-    struct Ops(Vec<BatchOp>);
-    impl<'de> Deserialize<'de> for Ops {
+pub(crate) fn deserialize_ops<'de, D, Op>(ops: D) -> Result<Vec<Op>, D::Error>
+where
+    D: Deserializer<'de>,
+    Op: Deserialize<'de>,
+{
+    struct Ops<Op>(Vec<Op>);
+    impl<'de, Op: Deserialize<'de>> Deserialize<'de> for Ops<Op> {
         fn deserialize<D: Deserializer<'de>>(ops: D) -> Result<Self, D::Error> {
-            ops.deserialize_seq(OpsVisitor).map(Self)
+            ops.deserialize_seq(OpsVisitor(PhantomData)).map(Self)
         }
     }
-    struct OpsVisitor;
-    impl<'de> Visitor<'de> for OpsVisitor {
-        type Value = Vec<BatchOp>;
+    struct OpsVisitor<Op>(PhantomData<Op>);
+    impl<'de, Op: Deserialize<'de>> Visitor<'de> for OpsVisitor<Op> {
+        type Value = Vec<Op>;
 
         fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
             formatter.write_str("a list of operations")

@@ -33,6 +33,7 @@ pub mod kv;
 pub mod last_backup;
 pub mod moment;
 pub mod multiplex;
+pub mod operation;
 pub mod overview;
 pub mod paths;
 pub mod plans;
@@ -69,6 +70,7 @@ pub use headers::{
     ConditionError, Consistency, KnownVersions, Precondition, ReadCondition, RouteMode,
 };
 pub use kv::{Directory, DirectoryNode, Health, LeaderHint, LocateAnswer, OwnerHint, RingDocument};
+pub use operation::Bounds;
 pub use paths::{
     KEY_BYTES_MAX, KeyCall, KeyEncoding, KeyPath, KeyPathError, VALUE_BYTES_MAX_CAP,
     VALUE_BYTES_MAX_DEFAULT,

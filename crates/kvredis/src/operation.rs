@@ -506,6 +506,7 @@ impl Operation {
             | WriteResult::Touched(_)
             | WriteResult::Read(_)
             | WriteResult::Checked
+            | WriteResult::OutOfBounds { .. }
             | WriteResult::ReadSkipped
             | WriteResult::ReadOmitted(_) => return unexpected_result(),
         };

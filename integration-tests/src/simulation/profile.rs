@@ -436,6 +436,8 @@ pub struct Setup {
     pub has_repairs: bool,
     /// Whether nodes keep their names when they are wiped, and rejoin automatically.
     pub has_rejoins: bool,
+    /// Whether the keys of transactions are accounts, and clients send only transfers and audits.
+    pub has_accounts: bool,
     /// Set if every partition counts as large, whatever records it has.
     pub large: Option<LargePartitions>,
 }
@@ -475,6 +477,7 @@ impl Setup {
             factor: None,
             has_repairs: false,
             has_rejoins: false,
+            has_accounts: false,
             large: None,
         }
     }

@@ -135,6 +135,10 @@ counters! {
     scans,
     /// Writes that patch a value.
     patches,
+    /// Audits of accounts that have found money in one of them.
+    audits,
+    /// Transactions that have failed because of a bound.
+    bounds_crossed,
     /// Writes that were evaluated as part of a series on several keys.
     writes_in_multi_key_series,
     /// Automatic repairs in a cluster where some node has little free space.

@@ -3,6 +3,7 @@
 //! A transaction's highest partition is its home, and the others are its participants.
 
 mod access;
+mod bounds;
 mod clients;
 mod contention;
 mod idempotency;
@@ -60,5 +61,13 @@ async fn locks_are_released_under_contention_and_when_clients_or_coordinators_di
     contention::check_stalled_clients(&cluster).await.context("clients that stall")?;
     contention::check_read_only_mode(&cluster).await.context("read-only mode")?;
     contention::check_killed_coordinator(&cluster).await.context("a killed coordinator")?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_counter_crosses_its_bounds_even_while_nodes_are_killed() -> anyhow::Result<()> {
+    let cluster = Cluster::start(options()).await?;
+    bounds::check_requests(&cluster).await.context("requests")?;
+    bounds::check_transfers(&cluster).await.context("transfers")?;
     cluster.finish()
 }

@@ -26,9 +26,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let key = args.idempotency_key.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
     let client = globals.client().with_idempotency_key(IdempotencyKey::new(key.as_str())?);
     let ops = Operations::check(&args.file, true)?.next_batch()?;
-    let is_read_only = ops.iter().all(|op| !op.op.is_write());
+    let is_read_only = ops.iter().all(|op| !op.base.op.is_write());
 
-    let results = match client.txn(ops).await {
+    let results = match client.execute_txn(ops).await {
         Ok(response) => response.results,
         Err(error) if error.outcome() == Outcome::Unknown => {
             let hint = format!("within ten minutes, run it again with the idempotency key {key}");

@@ -138,6 +138,7 @@ pub(crate) fn check_write(write: &Write, value_bytes_max: usize) -> Result<(), R
         Action::Delete
         | Action::DeleteIfPresent
         | Action::Increment { .. }
+        | Action::BoundedIncrement { .. }
         | Action::Patch { .. }
         | Action::Touch { .. }
         | Action::Read

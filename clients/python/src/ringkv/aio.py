@@ -119,6 +119,8 @@ class AsyncClient:
         key: Key,
         by: int = 1,
         *,
+        min: int | None = None,
+        max: int | None = None,
         ttl: Ttl | None = None,
         if_version: int | Sequence[int] | None = None,
         if_absent: bool = False,
@@ -127,7 +129,7 @@ class AsyncClient:
         timeout: float | None = None,
     ) -> int:
         """Adds to a counter and returns its new value. A missing key counts as 0."""
-        operation = Incr(key, by, ttl=ttl, if_absent=if_absent)
+        operation = Incr(key, by, min=min, max=max, ttl=ttl, if_absent=if_absent)
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
         return int((await self._write(operation, if_version, idempotency, timeout)).body)
 

@@ -70,6 +70,8 @@ class Incr(Operation):
     if_version: int | None = None
     if_absent: bool = False
     if_expires_at: IfExpiresAt = UNCONDITIONAL
+    min: int | None = None
+    max: int | None = None
 
 
 @warn_on_none_field

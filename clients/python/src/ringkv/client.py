@@ -165,6 +165,8 @@ class Client:
         key: Key,
         by: int = 1,
         *,
+        min: int | None = None,
+        max: int | None = None,
         ttl: Ttl | None = None,
         if_version: int | Sequence[int] | None = None,
         if_absent: bool = False,
@@ -177,6 +179,8 @@ class Client:
         Args:
             key: The key.
             by: The amount to add; may be negative.
+            min: The lowest allowed result.
+            max: The highest allowed result.
             ttl: Time to live, applied only if the key does not exist yet. Use it to count events in a fixed window.
             if_version: As in `put`.
             if_absent: As in `put`.
@@ -185,10 +189,10 @@ class Client:
             timeout: Timeout of this call in seconds.
 
         Raises:
-            ConditionFailedError: If the condition is not met.
+            ConditionFailedError: If the condition is not met, or the result would be beyond `min` or `max`.
             RefusedError: If the value is not an integer, or the result would overflow 64 bits.
         """
-        operation = Incr(key, by, ttl=ttl, if_absent=if_absent)
+        operation = Incr(key, by, min=min, max=max, ttl=ttl, if_absent=if_absent)
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
         return int(self._write(operation, if_version, idempotency, timeout).body)
 

@@ -13,6 +13,8 @@
 //! - `wide`: one `/v1/txn` reads or writes 1,000 keys, while four paced clients transfer between
 //!   uniformly chosen pairs of them. The baseline is the write without transfers. It also runs with
 //!   5 ms between zones, and with 20 ms syncs.
+//! - `transfers`: 16 clients transfer between pairs of 1,000 zipfian accounts, with `transact` and with
+//!   bounded increments in turn. It also runs with 5 ms between zones.
 //!
 //! A Redis command on several keys draws 100 of 5,000 keys from a Zipf distribution with exponent
 //! 0.99, and drops duplicates. Values have 100 bytes. A paced client pauses for 10 ms after each
@@ -26,6 +28,7 @@
 
 pub mod cache;
 mod clients;
+pub mod transfers;
 pub mod wide;
 
 use std::time::Duration;

@@ -22,9 +22,10 @@ use crate::batch::{
     BATCH_PATH, BatchAnswer, BatchOp, BatchRequest, OpKind, OpResult, VersionField, is_for_now,
 };
 use crate::headers::{KV_IDEMPOTENT_REPLAY, Precondition};
+use crate::operation::{Bounds, Operation, OperationsRequest, TransactionRequest};
 use crate::problem::{Outcome, Problem, ProblemCode};
 use crate::ttl::Ttl;
-use crate::txn::{TXN_PATH, TxnRequest};
+use crate::txn::TXN_PATH;
 
 impl Client {
     /// Writes a key. After [`ClientError::Unknown`], the write may or may not have been applied.
@@ -83,11 +84,27 @@ impl Client {
         by: i64,
         options: &IncrementOptions,
     ) -> Result<(i64, WriteAnswer), ClientError> {
+        self.increment_within(key, by, Bounds::default(), options).await
+    }
+
+    /// Like [`Client::increment`], but changes nothing if the result would be out of bounds.
+    ///
+    /// # Errors
+    /// [`ProblemCode::PreconditionFailed`] if the result would be out of bounds.
+    pub async fn increment_within(
+        &self,
+        key: &[u8],
+        by: i64,
+        bounds: Bounds,
+        options: &IncrementOptions,
+    ) -> Result<(i64, WriteAnswer), ClientError> {
         let mut call = key_call(Method::POST, key, Effect::Write)?;
         // The TTL applies only to a new key, for which both `keep` and `none` mean no expiry.
         let ttl = options.ttl.filter(|ttl| !matches!(ttl, Ttl::Keep | Ttl::Unlimited));
         let ttl = ttl.map(|ttl| format!("&ttl={ttl}")).unwrap_or_default();
-        call.uri = uri(&format!("{}?op=incr&by={by}{ttl}", call.uri.path()))?;
+        let min = bounds.min.map(|min| format!("&min={min}")).unwrap_or_default();
+        let max = bounds.max.map(|max| format!("&max={max}")).unwrap_or_default();
+        call.uri = uri(&format!("{}?op=incr&by={by}{min}{max}{ttl}", call.uri.path()))?;
         call.headers.extend(options.precondition.to_header());
         let response = self.write(key, call, true).await?;
         let number = std::str::from_utf8(response.body()).ok().and_then(|text| text.parse().ok());
@@ -144,10 +161,23 @@ impl Client {
     /// deadline starts when the call is sent.
     pub async fn batch(&self, request: &BatchRequest) -> Result<BatchAnswer, ClientError> {
         let call = self.operations_call(BATCH_PATH, request, Effect::Write)?;
-        let paced =
-            self.shared.pacer.start(request.ops.len(), call.body.len(), self.deadline).await?;
+        self.pace_batch(&Vec::from_iter(&request.ops), call).await
+    }
 
-        let answer = self.send_batch(request, call).await?;
+    /// Like [`Client::batch`], with operations that can have [bounds](BatchOp::within).
+    pub async fn execute_batch(
+        &self,
+        batch: &OperationsRequest,
+    ) -> Result<BatchAnswer, ClientError> {
+        let call = self.operations_call(BATCH_PATH, batch, Effect::Write)?;
+        self.pace_batch(&Vec::from_iter(batch.ops.iter().map(|op| &op.base)), call).await
+    }
+
+    async fn pace_batch(&self, ops: &[&BatchOp], call: Call) -> Result<BatchAnswer, ClientError> {
+        let paced = self.shared.pacer.start(ops.len(), call.body.len(), self.deadline).await?;
+
+        // Boxed to keep the future small.
+        let answer = Box::pin(self.send_batch(ops, call)).await?;
         if !answer.results.iter().any(|result| is_for_now(result.status)) {
             paced.complete();
         }
@@ -155,11 +185,7 @@ impl Client {
     }
 
     /// Repeats a batch until the outcomes of all its operations are known.
-    async fn send_batch(
-        &self,
-        request: &BatchRequest,
-        call: Call,
-    ) -> Result<BatchAnswer, ClientError> {
+    async fn send_batch(&self, ops: &[&BatchOp], call: Call) -> Result<BatchAnswer, ClientError> {
         let idempotency_key = self.next_idempotency_key();
         let started = Instant::now();
         let mut earlier_results: Option<Vec<OpResult>> = None;
@@ -176,14 +202,14 @@ impl Client {
                 }
             };
 
-            for key in request.ops.iter().filter_map(BatchOp::key_bytes) {
+            for key in ops.iter().filter_map(|op| op.key_bytes()) {
                 self.shared.near.iter().for_each(|near| near.invalidate(&key, Instant::now()));
             }
 
             let (results, is_last) = match (response, &earlier_results) {
                 (Ok(response), _) => {
                     was_lost |= response.extensions().get::<EarlierUnknown>().is_some();
-                    (results_of(&request.ops, &response)?, false)
+                    (results_of(ops.len(), &response)?, false)
                 }
                 (Err(error), None) => return Err(error),
                 (Err(error), Some(earlier_results)) => {
@@ -192,7 +218,7 @@ impl Client {
                 }
             };
             let results =
-                merge_results(&request.ops, earlier_results.unwrap_or_default(), results, was_lost);
+                merge_results(ops, earlier_results.unwrap_or_default(), results, was_lost);
 
             let is_known = results.iter().all(|result| result.outcome != Outcome::Unknown);
             let options = &self.shared.options;
@@ -218,12 +244,17 @@ impl Client {
     /// # Errors
     /// If an operation fails, [`Problem::operation`] has its index, and nothing was written.
     pub async fn txn(&self, ops: Vec<BatchOp>) -> Result<BatchAnswer, ClientError> {
+        self.execute_txn(ops.into_iter().map(Operation::from).collect()).await
+    }
+
+    /// Like [`Client::txn`], with operations that can have [bounds](BatchOp::within).
+    pub async fn execute_txn(&self, ops: Vec<Operation>) -> Result<BatchAnswer, ClientError> {
         if ops.is_empty() {
             return Ok(BatchAnswer::default());
         }
-        let request = TxnRequest::new(ops);
+        let request = TransactionRequest::new(ops);
         let mut call = self.operations_call(TXN_PATH, &request, Effect::Read)?;
-        let writes = || request.ops.iter().filter(|op| op.op.is_write());
+        let writes = || request.ops.iter().map(|op| &op.base).filter(|op| op.op.is_write());
         if writes().next().is_some() {
             call.effect = Effect::IdempotentWrite;
             self.next_idempotency_key().add_to(&mut call.headers, self.deadline);
@@ -240,7 +271,7 @@ impl Client {
             let keys = writes().filter_map(BatchOp::key_bytes);
             keys.for_each(|key| near.invalidate(&key, Instant::now()));
         }
-        Ok(BatchAnswer { results: results_of(&request.ops, &response?)? })
+        Ok(BatchAnswer { results: results_of(request.ops.len(), &response?)? })
     }
 
     /// Deletes up to 1000 listed keys in one batch, each only if it still has the listed version.
@@ -261,7 +292,7 @@ impl Client {
         for listed in keys {
             self.shared.near.iter().for_each(|near| near.invalidate(&listed.key, Instant::now()));
         }
-        results_of(&request.ops, &response?)
+        results_of(request.ops.len(), &response?)
     }
 
     /// Sends a single-key write. An idempotent write is retried until its outcome is known.
@@ -345,12 +376,12 @@ impl Client {
 }
 
 /// Parses the response to a batch or a transaction, which must have one result per operation.
-fn results_of(ops: &[BatchOp], response: &Response<Bytes>) -> Result<Vec<OpResult>, ClientError> {
+fn results_of(operations: usize, response: &Response<Bytes>) -> Result<Vec<OpResult>, ClientError> {
     if let Some(problem) = problem_of(response) {
         return Err(ClientError::Problem(Box::new(problem)));
     }
     let results = parse::<BatchAnswer>(response)?.results;
-    if results.len() != ops.len() {
+    if results.len() != operations {
         return Err(unexpected(response, "the response lacks results for some operations"));
     }
     Ok(results)
@@ -359,7 +390,7 @@ fn results_of(ops: &[BatchOp], response: &Response<Bytes>) -> Result<Vec<OpResul
 /// Merges the results of a retried batch. If the last attempt did not execute an operation, an
 /// earlier attempt may still have applied it, and its response may have been lost.
 fn merge_results(
-    ops: &[BatchOp],
+    ops: &[&BatchOp],
     before: Vec<OpResult>,
     now: Vec<OpResult>,
     was_lost: bool,

@@ -448,6 +448,7 @@ impl Command {
         let has_two_spellings =
             |idempotency_key: &IdempotencyKey| idempotency_key.as_sent() != idempotency_key.text;
         match self {
+            _ if self.writes().iter().any(Write::is_bounded) => Level::BOUNDED_COUNTERS,
             _ if self.idempotency_keys().any(|key| key.hashes_long_key) => {
                 Level::HASHED_IDEMPOTENCY_ROWS
             }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::bounds::Bounds;
 use super::command::{Condition, Limits};
 use super::events::{self, Change};
 use super::record::{Record, RecordHead};
@@ -45,7 +46,12 @@ pub(super) fn execute<R: Records>(
             Some(_) => delete(state, records, key).map(WriteResult::Deleted),
             None => Ok(WriteResult::Checked),
         },
-        Action::Increment { by, lifetime } => increment(state, records, key, by, lifetime),
+        Action::Increment { by, lifetime } => {
+            increment(state, records, key, (by, Bounds::default()), lifetime)
+        }
+        Action::BoundedIncrement { by, lifetime, bounds } => {
+            increment(state, records, key, (by, bounds), lifetime)
+        }
         Action::Append { value, content_type, value_bytes_max } => {
             let current = live_record(state, records, &key)?;
             let before = current.as_ref().map_or(0, |record| record.value.len());
@@ -108,7 +114,7 @@ fn increment<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     key: Bytes,
-    by: i64,
+    (by, bounds): (i64, Bounds),
     lifetime: Lifetime,
 ) -> Result<WriteResult, R::Error> {
     let current = if_live(state, records.counter(&key)?);
@@ -120,6 +126,10 @@ fn increment<R: Records>(
         },
     };
 
+    if let Some(bound) = bounds.crossed_by(before, by) {
+        let version = current.map(|record| record.version);
+        return Ok(WriteResult::OutOfBounds { version, number: before, bound });
+    }
     let Some(number) = i64::checked_add(before, by) else {
         let version = current.map_or(Version(0), |record| record.version);
         return Ok(WriteResult::Overflow(version));

@@ -5,6 +5,7 @@
 //! never see, and the metadata in `PartitionState`.
 
 mod apply;
+mod bounds;
 mod change_cursor;
 mod clock;
 mod command;
@@ -29,6 +30,7 @@ pub mod transaction;
 mod write;
 
 pub use apply::apply;
+pub use bounds::{Bound, Bounds};
 pub use change_cursor::{ChangeCursor, Continuity};
 pub use clock::{ClockOffset, EntryTime, TimeBase};
 pub use command::{Command, Condition, EntryPayload, Limits, RestoredRecord, SpaceNeed};

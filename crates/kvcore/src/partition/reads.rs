@@ -208,7 +208,9 @@ impl Forecast {
             }
             Action::Delete => self.head_if(is_conditional || self.keeps_events, key),
             Action::Check | Action::DeleteIfPresent => self.record(key, Need::Head),
-            Action::Increment { .. } => self.record(key, Need::Number),
+            Action::Increment { .. } | Action::BoundedIncrement { .. } => {
+                self.record(key, Need::Number)
+            }
             Action::Append { .. } | Action::Touch { .. } | Action::Patch { .. } | Action::Read => {
                 self.record(key, Need::Whole);
             }

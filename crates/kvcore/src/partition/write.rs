@@ -5,6 +5,7 @@ use bytes::Bytes;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::bounds::{Bound, Bounds};
 use super::command::{Condition, SpaceNeed};
 use super::patch::Patch;
 use super::record::RecordHead;
@@ -63,14 +64,27 @@ pub enum Action {
     DeleteIfPresent,
     /// Changes parts of an existing value, and keeps its content type. Since feature level 17.
     Patch { patch: Patch, lifetime: Lifetime },
+    /// Like [`Action::Increment`], but fails if the result would be out of bounds. Since feature level 18.
+    BoundedIncrement { by: i64, lifetime: Lifetime, bounds: Bounds },
 }
 
 impl Action {
+    /// Creates an increment. Without bounds, every feature level since 3 can execute it.
+    #[must_use]
+    pub fn increment(by: i64, lifetime: Lifetime, bounds: Bounds) -> Self {
+        if bounds == Bounds::default() {
+            Self::Increment { by, lifetime }
+        } else {
+            Self::BoundedIncrement { by, lifetime, bounds }
+        }
+    }
+
     #[must_use]
     pub fn lifetime(&self) -> Option<Lifetime> {
         match *self {
             Self::Put { lifetime, .. }
             | Self::Increment { lifetime, .. }
+            | Self::BoundedIncrement { lifetime, .. }
             | Self::Patch { lifetime, .. }
             | Self::Touch { lifetime } => Some(lifetime),
             Self::Delete
@@ -164,6 +178,14 @@ pub enum WriteResult {
     Checked,
     /// A replayed read has found this record, but its value is not available. Since feature level 16.
     ReadOmitted(RecordHead),
+    /// The increment would take the counter beyond a bound. Since feature level 18.
+    OutOfBounds {
+        /// `None` if the key is absent.
+        version: Option<Version>,
+        /// The counter's unchanged value.
+        number: i64,
+        bound: Bound,
+    },
 }
 
 impl WriteResult {
@@ -189,6 +211,7 @@ impl WriteResult {
             | Self::Absent
             | Self::NotANumber(_)
             | Self::Overflow(_)
+            | Self::OutOfBounds { .. }
             | Self::TooLong { .. } => false,
         }
     }
@@ -288,6 +311,12 @@ impl Write {
             && self.idempotency_key.is_none()
     }
 
+    /// Returns whether this is an increment with a minimum or a maximum.
+    #[must_use]
+    pub fn is_bounded(&self) -> bool {
+        matches!(self.action, Action::BoundedIncrement { .. })
+    }
+
     /// Returns whether the write sets an absolute expiry time.
     #[must_use]
     pub fn has_absolute_expiry(&self) -> bool {
@@ -307,6 +336,7 @@ impl Write {
         match self.action {
             Action::Put { .. }
             | Action::Increment { .. }
+            | Action::BoundedIncrement { .. }
             | Action::Append { .. }
             | Action::Patch { .. } => SpaceNeed::ForValues,
             Action::Delete
@@ -330,6 +360,7 @@ impl Write {
             Action::Delete
             | Action::DeleteIfPresent
             | Action::Increment { .. }
+            | Action::BoundedIncrement { .. }
             | Action::Touch { .. }
             | Action::Read
             | Action::Check => 0,

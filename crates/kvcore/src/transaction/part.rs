@@ -38,8 +38,9 @@ impl Part {
         self.writes.iter().any(|write| write.action == Action::Read)
     }
 
+    /// A bound counts as a condition: it must not be checked against a counter that has expired.
     pub(super) fn has_conditions(&self) -> bool {
-        self.writes.iter().any(|write| write.condition != Condition::Always)
+        self.writes.iter().any(|write| write.condition != Condition::Always || write.is_bounded())
     }
 
     pub(super) fn changes_keys(&self) -> bool {
@@ -57,7 +58,10 @@ impl Part {
         let may_fail = |write: &Write| {
             write.condition != Condition::Always
                 || write.action.rewrites_value()
-                || matches!(write.action, Action::Increment { .. })
+                || matches!(
+                    write.action,
+                    Action::Increment { .. } | Action::BoundedIncrement { .. }
+                )
         };
         failure.is_none() || self.writes[..self.count_before(failure)].iter().any(may_fail)
     }
@@ -104,6 +108,7 @@ fn version_of(result: &mut WriteResult) -> Option<&mut Version> {
         | WriteResult::ConditionFailed(Some(version))
         | WriteResult::NotANumber(version)
         | WriteResult::Overflow(version) => Some(version),
+        WriteResult::OutOfBounds { version, .. } => version.as_mut(),
         WriteResult::Read(_)
         | WriteResult::ReadSkipped
         | WriteResult::ReadOmitted(_)

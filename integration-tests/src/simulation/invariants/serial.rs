@@ -24,12 +24,16 @@ pub struct Value {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expected {
     Stored(usize),
+    /// The write, and the counter's new value.
+    Incremented(usize, i64),
     Touched(usize),
     Deleted,
     Checked,
     Read(Option<Value>),
     ConditionFailed(Option<usize>),
     Absent,
+    /// The counter's unchanged value.
+    OutOfBounds(i64),
 }
 
 /// The serial store and its history.
@@ -49,7 +53,7 @@ impl Default for SerialStore {
 impl Expected {
     #[must_use]
     pub fn is_failure(&self) -> bool {
-        matches!(self, Self::ConditionFailed(_) | Self::Absent)
+        matches!(self, Self::ConditionFailed(_) | Self::Absent | Self::OutOfBounds(_))
     }
 }
 
@@ -107,6 +111,11 @@ impl SerialStore {
             Action::Touch { .. } | Action::Patch { .. } if current.is_none() => {
                 Some(Expected::Absent)
             }
+            Action::BoundedIncrement { by, bounds, .. } => {
+                let number = number_in(current);
+                let allowed = bounds.min.unwrap_or(i64::MIN)..=bounds.max.unwrap_or(i64::MAX);
+                (!allowed.contains(&(number + by))).then_some(Expected::OutOfBounds(number))
+            }
             _ => None,
         }
     }
@@ -124,6 +133,7 @@ impl SerialStore {
             Lifetime::Kept => kept,
             Lifetime::Until(_) => panic!("simulated clients send only TTLs"),
         };
+        let mut sum = None;
         let (bytes, expires_at_ms) = match (&write.action, state.remove(&write.key)) {
             (Action::Delete, _) => return Expected::Deleted,
             (Action::Touch { lifetime }, Some(value)) => {
@@ -139,12 +149,15 @@ impl SerialStore {
             (Action::Patch { patch, lifetime }, Some(before)) => {
                 (patch.apply(&before.bytes), expiry(lifetime))
             }
+            (Action::Increment { by, .. } | Action::BoundedIncrement { by, .. }, before) => {
+                (sum.insert(number_in(before.as_ref()) + by).to_string().into(), kept)
+            }
             (action, _) => panic!("simulated clients do not send {action:?}"),
         };
         let number = self.versions.len();
         self.versions.push(None);
         state.insert(write.key.clone(), Value { write: number, bytes, expires_at_ms });
-        Expected::Stored(number)
+        sum.map_or(Expected::Stored(number), |sum| Expected::Incremented(number, sum))
     }
 
     /// Removes the keys that match and whose expiry time has passed.
@@ -180,8 +193,9 @@ impl SerialStore {
         own_writes: &[Expected],
     ) -> bool {
         let has_version = |write: usize, version: Version| {
+            let is_own = |own: &Expected| matches!(own, Expected::Stored(it) | Expected::Incremented(it, _) if *it == write);
             self.versions[write] == Some(version)
-                || (version == Version::MISSING && own_writes.contains(&Expected::Stored(write)))
+                || (version == Version::MISSING && own_writes.iter().any(is_own))
         };
         match (expected, result) {
             (Expected::Stored(write), WriteResult::Put(version))
@@ -190,6 +204,12 @@ impl SerialStore {
                 Expected::ConditionFailed(Some(write)),
                 WriteResult::ConditionFailed(Some(version)),
             ) => has_version(*write, *version),
+            (Expected::Incremented(write, sum), WriteResult::Incremented { version, number }) => {
+                sum == number && has_version(*write, *version)
+            }
+            (Expected::OutOfBounds(unchanged), WriteResult::OutOfBounds { number, .. }) => {
+                unchanged == number
+            }
             (Expected::Read(Some(value)), WriteResult::Read(Some(row))) => {
                 Record::decode(row.clone())
                     .is_ok_and(|it| it.value == value.bytes && has_version(value.write, it.version))
@@ -205,4 +225,10 @@ impl SerialStore {
             _ => false,
         }
     }
+}
+
+/// Returns the value of a counter. An absent key counts as 0.
+fn number_in(value: Option<&Value>) -> i64 {
+    let parse = |value: &Value| String::from_utf8_lossy(&value.bytes).parse();
+    value.map_or(Ok(0), parse).expect("simulated clients increment only counters")
 }

@@ -189,3 +189,12 @@ fn the_same_seed_gives_the_same_trace() {
         assert_ne!(first_run.trace, other.trace, "another seed is another run");
     }
 }
+
+#[test]
+fn every_invariant_holds_with_bounded_transfers() {
+    let setup = |seed| Setup { has_accounts: true, level: Level::NEWEST, ..Setup::of_seed(seed) };
+    let (counters, failures) = run_all(seeds(48), setup, run);
+
+    assert!(failures.is_empty(), "{} seeds failed:\n{}", failures.len(), failures[0]);
+    assert!(counters.audits > 0 && counters.bounds_crossed > 0, "{counters}");
+}

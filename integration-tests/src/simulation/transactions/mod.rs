@@ -9,6 +9,7 @@
 //!
 //! Their random choices come from a generator of their own.
 
+mod accounts;
 mod cluster;
 mod network;
 mod reads;

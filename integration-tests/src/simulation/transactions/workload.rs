@@ -86,8 +86,9 @@ impl World {
                 self.start_cut(node, is_instant, delay);
                 continue;
             }
-            let may_group =
-                self.level_of(node) >= Level::MULTI_KEY_SERIES && self.histories.is_none();
+            let may_group = self.level_of(node) >= Level::MULTI_KEY_SERIES
+                && self.histories.is_none()
+                && !self.setup.has_accounts;
             if may_group && self.transactions.rng.chance(80) {
                 self.send_series(node, delay);
                 continue;
@@ -120,6 +121,9 @@ impl World {
             task.check(move |world| {
                 world.count_outcome(&outcome);
                 world.transactions.outcomes.insert(request, outcome.clone());
+                if world.setup.has_accounts {
+                    world.check_audit(&outcome)?;
+                }
                 match world.histories {
                     Some(_) => Ok(()),
                     None => world.oracle.transactions.check_outcome(request, &outcome),
@@ -207,6 +211,9 @@ impl World {
             let writes = (0..3).map(|_| self.put_of_new_key()).collect();
             return Operation::Transaction { writes, has_idempotency_key: false };
         }
+        if self.setup.has_accounts {
+            return self.draw_transfer_or_audit();
+        }
         let mut keys: Vec<Bytes> = self.oracle.transactions.keys().keys().cloned().collect();
         let rng = &mut self.transactions.rng;
         let count = (2 + rng.index(3)).min(keys.len());
@@ -288,6 +295,9 @@ impl World {
 
     fn count_outcome(&mut self, outcome: &Outcome) {
         let counters = &mut self.counters;
+        if let Outcome::Failed(Failure { result: WriteResult::OutOfBounds { .. }, .. }) = outcome {
+            counters.bounds_crossed += 1;
+        }
         *match outcome {
             Outcome::Committed(_) => &mut counters.transactions_committed,
             Outcome::Failed(_) => &mut counters.transactions_failed,

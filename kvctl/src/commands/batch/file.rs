@@ -11,6 +11,7 @@ use kvapi::batch::{
     BATCH_BYTES_MAX, BATCH_OPS_MAX, BatchOp, OpKind, TtlField, VersionField, decode_base64,
 };
 use kvapi::headers::parse_etag;
+use kvapi::operation::Operation;
 use kvapi::{KEY_BYTES_MAX, Ttl};
 use kvinput::json::{self, Envelope, Item, Items};
 use kvinput::text::Text;
@@ -30,7 +31,7 @@ const BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 pub struct Operations {
     pub count: usize,
     pub is_atomic: bool,
-    first: Vec<BatchOp>,
+    first: Vec<Operation>,
     /// The spooled batches, one per line.
     rest: Option<Lines<BufReader<File>>>,
 }
@@ -72,11 +73,11 @@ impl Operations {
     }
 
     /// Returns the operations for the next request, or an empty list at the end.
-    pub fn next_batch(&mut self) -> Result<Vec<BatchOp>, Failure> {
+    pub fn next_batch(&mut self) -> Result<Vec<Operation>, Failure> {
         let mut ops = std::mem::take(&mut self.first);
         while let Some(rest) = self.rest.as_mut().filter(|_| ops.is_empty() || self.is_atomic) {
             let Some(line) = rest.next() else { break };
-            let batch = line.and_then(|line| Ok(serde_json::from_str::<Vec<BatchOp>>(&line)?));
+            let batch = line.and_then(|line| Ok(serde_json::from_str::<Vec<Operation>>(&line)?));
             ops.extend(batch.map_err(spool_failure)?);
         }
         Ok(ops)
@@ -102,6 +103,7 @@ impl Nulls {
         for field in null_fields {
             let effect = match (field.as_str(), op.op) {
                 ("by", OpKind::Incr) => "the operation adds 1",
+                ("min" | "max", OpKind::Incr) => "that bound is not checked",
                 ("if_match" | "if_none_match", _) if is_unconditional => {
                     "the write is unconditional"
                 }
@@ -129,13 +131,13 @@ impl Nulls {
 /// Splits operations into batches.
 #[derive(Default)]
 struct Batches {
-    last: Vec<BatchOp>,
+    last: Vec<Operation>,
     bytes: usize,
     spool: Option<BufWriter<File>>,
 }
 
 impl Batches {
-    fn push(&mut self, op: BatchOp, bytes: usize) -> io::Result<()> {
+    fn push(&mut self, op: Operation, bytes: usize) -> io::Result<()> {
         let is_full = self.last.len() == BATCH_OPS_MAX || self.bytes + bytes > BYTES_MAX;
         if is_full && !self.last.is_empty() {
             self.spill()?;
@@ -156,7 +158,7 @@ impl Batches {
     }
 
     #[expect(clippy::type_complexity, reason = "the two fields of `Operations`")]
-    fn finish(mut self) -> io::Result<(Vec<BatchOp>, Option<Lines<BufReader<File>>>)> {
+    fn finish(mut self) -> io::Result<(Vec<Operation>, Option<Lines<BufReader<File>>>)> {
         if self.spool.is_some() {
             self.spill()?;
         }
@@ -170,7 +172,7 @@ impl Batches {
 
 /// Parses an operation as the API does, but also accepts integers that are quoted or have a decimal
 /// point, and non-string values.
-fn parse(item: &Item, nulls: &mut Nulls) -> Result<BatchOp, Error> {
+fn parse(item: &Item, nulls: &mut Nulls) -> Result<Operation, Error> {
     let invalid =
         |error| Error::at(item.line, format!("invalid operation: {}", json::reason(&error)));
     let mut fields = Map::new();
@@ -178,7 +180,7 @@ fn parse(item: &Item, nulls: &mut Nulls) -> Result<BatchOp, Error> {
         let text = raw.get();
         let whole = value::whole::<i64>(text.trim_matches('"'));
         let value = match (name.as_str(), whole) {
-            ("by" | "if_expires_at_ms", Ok(number)) => number.into(),
+            ("by" | "min" | "max" | "if_expires_at_ms", Ok(number)) => number.into(),
             ("if_match", Ok(number)) if !text.starts_with('"') => number.into(),
             ("value", _) if !text.starts_with('"') && text != "null" => json::compact(text).into(),
             _ => serde_json::from_str(text).map_err(invalid)?,
@@ -191,14 +193,16 @@ fn parse(item: &Item, nulls: &mut Nulls) -> Result<BatchOp, Error> {
     }
     let null_fields: Vec<String> =
         fields.iter().filter(|(_, value)| value.is_null()).map(|(name, _)| name.clone()).collect();
-    let op = serde_json::from_value(Value::Object(fields)).map_err(invalid)?;
-    nulls.record(item.line, &op, null_fields);
-    checked(op).map_err(|reason| Error::at(item.line, format!("invalid operation: {reason}")))
+    let operation: Operation = serde_json::from_value(Value::Object(fields)).map_err(invalid)?;
+    nulls.record(item.line, &operation.base, null_fields);
+    checked(operation)
+        .map_err(|reason| Error::at(item.line, format!("invalid operation: {reason}")))
 }
 
 /// Validates an operation as a node would, and converts a `ttl` such as `1h` to seconds.
-fn checked(mut op: BatchOp) -> Result<BatchOp, String> {
-    op.check()?;
+fn checked(operation: Operation) -> Result<Operation, String> {
+    operation.check()?;
+    let Operation { base: mut op, bounds, .. } = operation;
     if !op.key_bytes().is_some_and(|key| (1..=KEY_BYTES_MAX).contains(&key.len())) {
         return Err(format!(
             "expected a key of 1 to {KEY_BYTES_MAX} bytes, as text or valid base64"
@@ -214,7 +218,7 @@ fn checked(mut op: BatchOp) -> Result<BatchOp, String> {
         return Err("`if_match` must be a version number, a quoted ETag, or `*`".to_owned());
     }
     let ttl = match (op.op, op.ttl.take()) {
-        (_, None) => return Ok(op),
+        (_, None) => return Ok(op.within(bounds)),
         (OpKind::Put, Some(TtlField::Text(word))) if word == "keep" => Some(Ttl::Keep),
         (OpKind::Touch, Some(TtlField::Text(word))) if word == "none" => Some(Ttl::Unlimited),
         (_, Some(TtlField::Seconds(seconds))) => Ttl::parse(&seconds.to_string()).ok(),
@@ -224,7 +228,7 @@ fn checked(mut op: BatchOp) -> Result<BatchOp, String> {
     };
     let ttl =
         ttl.ok_or("`ttl` must be 1ms to ten years, `keep` for a put, or `none` for a touch")?;
-    Ok(BatchOp { ttl: Some(TtlField::Text(ttl.to_string())), ..op })
+    Ok(BatchOp { ttl: Some(TtlField::Text(ttl.to_string())), ..op }.within(bounds))
 }
 
 #[cfg(test)]

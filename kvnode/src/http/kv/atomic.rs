@@ -110,7 +110,7 @@ impl Atomic {
         if self.keys.get(index as usize).is_some_and(|(key, _)| before.any(|(it, _)| it == key)) {
             // The version that this operation saw was discarded with the other operations.
             problem.etag = None;
-            if problem.code == ProblemCode::PreconditionFailed {
+            if matches!(result, WriteResult::ConditionFailed(_)) {
                 let name = if self.kind == Kind::Batch { "batch" } else { "transaction" };
                 problem.detail = format!("an earlier operation in the {name} writes the key");
             }

@@ -11,6 +11,7 @@ use axum::response::Response;
 use http::{Extensions, HeaderMap};
 use kvapi::ProblemCode;
 use kvapi::batch::{BATCH_PATH, BatchAnswer, BatchRequest};
+use kvapi::operation::OperationsRequest;
 use kvapi::txn::TXN_PATH;
 use kvcore::partition::{Action, Command, Write};
 use placement::share_tag;
@@ -53,7 +54,7 @@ pub async fn batch(
     caller: Caller,
     headers: HeaderMap,
     extensions: Extensions,
-    operations: Operations<BatchRequest>,
+    operations: Operations<OperationsRequest>,
 ) -> Result<Response, ApiError> {
     let Operations { request, idempotency_key, has_ttl_header, mut body, ticket, deadline } =
         operations;

@@ -90,6 +90,10 @@ pub struct ChangeParams {
     pub op: ChangeOp,
     /// For `incr`: the amount to add (default: 1).
     pub by: Option<i64>,
+    /// For `incr`: return 412 and change nothing if the result would be lower.
+    pub min: Option<i64>,
+    /// For `incr`: return 412 and change nothing if the result would be higher.
+    pub max: Option<i64>,
     /// For `incr` and `touch`: time to live in seconds, or an expiry time as `@` followed by Unix
     /// milliseconds. For `touch`, `none` removes the expiry.
     #[param(value_type = Option<TimeToLive>, inline)]

@@ -34,8 +34,8 @@ use super::key_responses::{
 };
 use super::range::wanted_by;
 use super::writes::{
-    TtlKeyword, idempotency_problem, parse_idempotency_key, problem_of, requested_lifetime,
-    require_extended_writes,
+    TtlKeyword, idempotency_problem, increment, parse_idempotency_key, problem_of,
+    requested_lifetime, require_bounds, require_extended_writes,
 };
 use crate::admission::Ticket;
 use crate::frontend::auth::{Caller, Permission};
@@ -307,13 +307,20 @@ async fn change(
         let detail = "to store a value, use PUT (curl -X PUT); POST needs the parameter `op`: incr, append or touch";
         return Err(reject(ProblemCode::MalformedRequest, detail));
     }
-    let ChangeParams { op, by, ttl } = parameters::<ChangeParams>(&head.uri)?;
+    let ChangeParams { op, by, min, max, ttl } = parameters::<ChangeParams>(&head.uri)?;
     let not_applicable = |name: &str| {
         let detail = format!("the parameter `{name}` does not apply to this `op`");
         Err(reject(ProblemCode::MalformedRequest, detail))
     };
     if by.is_some() && op != ChangeOp::Incr {
         return not_applicable("by");
+    }
+    let bounds = kvapi::Bounds::new(min, max);
+    bounds
+        .check(op == ChangeOp::Incr)
+        .map_err(|detail| reject(ProblemCode::MalformedRequest, detail))?;
+    if bounds != kvapi::Bounds::default() {
+        require_bounds(app)?;
     }
     if ttl.is_some() && op == ChangeOp::Append {
         return not_applicable("ttl");
@@ -327,7 +334,7 @@ async fn change(
     let action = match op {
         ChangeOp::Incr => {
             let lifetime = lifetime(TtlKeyword::Disallowed)?.unwrap_or(Lifetime::Unlimited);
-            Action::Increment { by: by.unwrap_or(1), lifetime }
+            increment(by, lifetime, bounds)
         }
         ChangeOp::Append => {
             reject_encoded_values(&head.headers)?;

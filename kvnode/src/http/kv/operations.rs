@@ -7,12 +7,10 @@ use axum::extract::{FromRequest, Request};
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::{CONTENT_ENCODING, IF_MATCH, IF_NONE_MATCH};
-use kvapi::batch::{
-    BATCH_BYTES_MAX, BatchOp, BatchRequest, OpKind, OpResult, TtlField, VersionField,
-};
+use kvapi::batch::{BATCH_BYTES_MAX, BatchOp, OpKind, OpResult, TtlField, VersionField};
 use kvapi::headers::CONTENT_TYPE_DEFAULT;
 use kvapi::headers::KV_TTL;
-use kvapi::txn::TxnRequest;
+use kvapi::operation::{Operation, OperationsRequest, TransactionRequest};
 use kvapi::{Outcome, Problem, ProblemCode, Retry};
 use kvcore::Version;
 use kvcore::partition::{
@@ -20,7 +18,9 @@ use kvcore::partition::{
 };
 use serde::de::DeserializeOwned;
 
-use super::writes::{TtlKeyword, parse_idempotency_key, parse_ttl, problem_of};
+use super::writes::{
+    TtlKeyword, increment, parse_idempotency_key, parse_ttl, problem_of, require_bounds,
+};
 use crate::admission::{Cost, Kind, Ticket};
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, reject, request_rejection};
@@ -36,21 +36,21 @@ use crate::runtime::memory::Permit;
 pub trait OperationList: DeserializeOwned + Send + 'static {
     const KIND: Kind;
 
-    fn operations(&self) -> &[BatchOp];
+    fn operations(&self) -> &[Operation];
 }
 
-impl OperationList for BatchRequest {
+impl OperationList for OperationsRequest {
     const KIND: Kind = Kind::Batch;
 
-    fn operations(&self) -> &[BatchOp] {
+    fn operations(&self) -> &[Operation] {
         &self.ops
     }
 }
 
-impl OperationList for TxnRequest {
+impl OperationList for TransactionRequest {
     const KIND: Kind = Kind::Transaction;
 
-    fn operations(&self) -> &[BatchOp] {
+    fn operations(&self) -> &[Operation] {
         &self.ops
     }
 }
@@ -101,7 +101,7 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
         let actual = request.operations().len();
         trace::update(|trace| {
             trace.operations = Some(actual);
-            trace.key = request.operations().first().and_then(key_of);
+            trace.key = request.operations().first().and_then(|operation| key_of(&operation.base));
         });
 
         if actual > expected {
@@ -127,7 +127,7 @@ fn count_operations(json: &[u8]) -> usize {
 pub(super) fn parse_all(
     app: &App,
     caller: &Caller,
-    ops: Vec<BatchOp>,
+    ops: Vec<Operation>,
     idempotency_key: Option<&IdempotencyKey>,
     is_atomic: bool,
 ) -> Result<Vec<Write>, ApiError> {
@@ -138,6 +138,9 @@ pub(super) fn parse_all(
         let write = parse(app, op, idempotency_key).map_err(|detail| {
             reject(ProblemCode::MalformedRequest, format!("operation {index}: {detail}"))
         })?;
+        if write.is_bounded() {
+            require_bounds(app).map_err(|error| in_operation(index, error))?;
+        }
         if write.action == Action::Check && !is_atomic {
             let detail = format!("operation {index}: `check` requires `\"atomic\": true`");
             return Err(reject(ProblemCode::MalformedRequest, detail));
@@ -175,8 +178,13 @@ pub(super) fn in_operation(index: u32, error: ApiError) -> ApiError {
 }
 
 /// Validates an operation and converts it to a `Write`.
-fn parse(app: &App, op: BatchOp, idempotency_key: Option<IdempotencyKey>) -> Result<Write, String> {
-    op.check()?;
+fn parse(
+    app: &App,
+    operation: Operation,
+    idempotency_key: Option<IdempotencyKey>,
+) -> Result<Write, String> {
+    operation.check()?;
+    let Operation { base: op, bounds, .. } = operation;
     let BatchOp { op: kind, key, key_b64, value, value_b64, content_type, ttl, by, .. } = op;
 
     let key = decode_text_or_base64(key, key_b64, "key")?.unwrap_or_default();
@@ -217,9 +225,7 @@ fn parse(app: &App, op: BatchOp, idempotency_key: Option<IdempotencyKey>) -> Res
             content_type,
             value_bytes_max: u32::try_from(app.limits().value_bytes_max).unwrap_or(u32::MAX),
         },
-        OpKind::Incr => {
-            Action::Increment { by: by.unwrap_or(1), lifetime: lifetime(TtlKeyword::Disallowed)? }
-        }
+        OpKind::Incr => increment(by, lifetime(TtlKeyword::Disallowed)?, bounds),
         OpKind::Touch => Action::Touch { lifetime: lifetime(TtlKeyword::None)? },
     };
     Ok(Write { key, action, condition, idempotency_key })

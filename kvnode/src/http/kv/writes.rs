@@ -9,7 +9,9 @@ use kvapi::problem::{Outcome, Problem, Retry};
 use kvapi::{ProblemCode, Ttl};
 use kvcore::Level;
 use kvcore::Overload;
-use kvcore::partition::{IdempotencyError, IdempotencyKey, Lifetime, WriteResult};
+use kvcore::partition::{
+    Action, Bound, Bounds, IdempotencyError, IdempotencyKey, Lifetime, WriteResult,
+};
 
 use crate::frontend::rejection::{ApiError, overloaded, reject};
 use crate::http::server::app::App;
@@ -21,6 +23,16 @@ const WINDOW_SECONDS_DEFAULT: u64 = 600;
 /// decode such writes.
 pub fn require_extended_writes(app: &App, feature: &str) -> Result<(), ApiError> {
     app.require_level(Level::TTL_AND_BATCHES, feature)
+}
+
+/// Requires the feature level at which every replica checks the bounds of an increment.
+pub fn require_bounds(app: &App) -> Result<(), ApiError> {
+    app.require_level(Level::BOUNDED_COUNTERS, "an increment with `min` or `max`")
+}
+
+/// Builds the action of an `incr`.
+pub fn increment(by: Option<i64>, lifetime: Lifetime, bounds: kvapi::Bounds) -> Action {
+    Action::increment(by.unwrap_or(1), lifetime, Bounds { min: bounds.min, max: bounds.max })
 }
 
 /// Parses the `Idempotency-Key` and `KV-Idempotency-Window` headers. Returns `None` if the request
@@ -186,6 +198,15 @@ pub fn problem_of(result: &WriteResult) -> Option<Problem> {
         WriteResult::Overflow(version) => {
             let detail = "the result would overflow a 64-bit integer";
             Some(Problem::new(ProblemCode::Overflow, detail).with_version(version.get()))
+        }
+        WriteResult::OutOfBounds { version, number, bound } => {
+            let beyond = match bound {
+                Bound::Min(min) => format!("below the minimum of {min}"),
+                Bound::Max(max) => format!("above the maximum of {max}"),
+            };
+            let detail = format!("the counter is {number}, and the result would be {beyond}");
+            let etag = version.map(|version| kvapi::headers::etag(version.get()));
+            Some(Problem { etag, ..Problem::new(ProblemCode::PreconditionFailed, detail) })
         }
         WriteResult::TooLong { bytes, bytes_max } => {
             let detail = format!("the value would be {bytes} bytes; the limit is {bytes_max}");

@@ -35,7 +35,7 @@ use crate::http::admin::{
     tokens, ui,
 };
 use crate::http::kv::{batch, keys, lock_queue, multiplex, ring, scan, txn, watch};
-use constraints::{constrain, constrain_bodies};
+use constraints::{constrain, constrain_bodies, describe_bounds};
 
 /// The paths that end in a key, each paired with its base64url variant.
 const KEY_PATHS: [(&str, &str); 2] =
@@ -186,6 +186,7 @@ fn finish_description(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
             describe_headers(path, method, operation);
         }
     }
+    describe_bounds(&mut api);
     correct_types(&mut api);
     constrain_bodies(&mut api);
     widen_large_integers(&mut api);

@@ -1,6 +1,6 @@
 //! Tests that the OpenAPI description allows the same requests as the server.
 
-use kvapi::batch::BatchOp;
+use kvapi::operation::Operation;
 use serde_json::{Value, json};
 
 use super::TestServer;
@@ -41,7 +41,7 @@ async fn every_combination_of_an_operations_fields_is_described() {
     let schemas = &api["components"]["schemas"];
     let fields = json!({
         "key": "k", "key_b64": "aw", "value": "v", "value_b64": "dg", "content_type": "a/b",
-        "ttl": 1, "by": 1, "if_match": 1, "if_none_match": "*",
+        "ttl": 1, "by": 1, "min": 0, "if_match": 1, "if_none_match": "*",
     });
     let fields = fields.as_object().unwrap();
     for kind in schemas["OpKind"]["enum"].as_array().unwrap() {
@@ -50,7 +50,7 @@ async fn every_combination_of_an_operations_fields_is_described() {
             for (index, (name, value)) in fields.iter().enumerate() {
                 op[name] = if selection & (1 << index) == 0 { Value::Null } else { value.clone() };
             }
-            let checked = serde_json::from_value::<BatchOp>(op.clone()).unwrap().check();
+            let checked = serde_json::from_value::<Operation>(op.clone()).unwrap().check();
             assert_eq!(allows(&api, &schemas["BatchOp"], &op), checked.is_ok(), "{op}");
         }
     }

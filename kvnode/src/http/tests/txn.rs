@@ -28,8 +28,12 @@ pub(super) async fn post(
 
 /// Starts a server whose cluster has not finished the upgrade that enables transactions.
 pub(super) async fn before_upgrade() -> TestServer {
+    at_level(Level::INITIAL).await
+}
+
+async fn at_level(level: Level) -> TestServer {
     let (fake, mut state) = (FakeNode::uninitialised(), (*first_view().state).clone());
-    state.level = Level::INITIAL;
+    state.level = level;
     fake.publish_state(Arc::new(state));
     TestServer::start(fake, ClientLimits::default()).await
 }
@@ -138,5 +142,22 @@ async fn a_transaction_needs_the_feature_level() {
     let (response, body) = txn(&server, "", json!([put("a")])).await;
     assert_eq!(response.code(), "not-implemented");
     assert_eq!(body["hint"], "kvctl upgrade finish");
+    assert_eq!(server.backend().writes.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
+async fn bounds_are_rejected_until_every_node_can_check_them() {
+    let server = at_level(Level::MULTI_KEY_SERIES).await;
+    let ops = json!([{"op": "incr", "key": "n", "by": -1, "min": 0}]);
+
+    let mut connection = server.connect().await;
+    let single = connection.request("POST /v1/kv/n?op=incr&max=5", "", b"").await;
+    let (transaction, _) = txn(&server, "", ops.clone()).await;
+    let (atomic, _) = post(&server, "/v1/batch", "", &json!({"atomic": true, "ops": ops})).await;
+    let (independent, _) = post(&server, "/v1/batch", "", &json!({"ops": ops})).await;
+
+    for response in [single, transaction, atomic, independent] {
+        assert_eq!(response.code(), "not-implemented");
+    }
     assert_eq!(server.backend().writes.load(Ordering::SeqCst), 0);
 }

@@ -81,6 +81,8 @@ def parameters(operation: Operation, if_version: IfVersion = None) -> dict[str, 
     has_ttl = ttl is not None or isinstance(operation, Touch)
     chosen = {
         "by": getattr(operation, "by", None),
+        "min": getattr(operation, "min", None),
+        "max": getattr(operation, "max", None),
         "content_type": content_type and content_type.strip(),
         "ttl": ttl_text(ttl) if has_ttl else None,
     }
@@ -129,7 +131,7 @@ def key_request(
     name, given = name_of(operation), parameters(operation, if_version)
     method = {"put": "PUT", "get": "GET", "delete": "DELETE"}.get(name, "POST")
     query = {"op": name} if method == "POST" else {}
-    query |= {other: given[other] for other in ("by", "ttl") if other in given}
+    query |= {other: given[other] for other in ("by", "min", "max", "ttl") if other in given}
     headers = {}
     if "if_match" in given:
         headers["If-Match"] = entity_tags(given["if_match"])

@@ -614,3 +614,31 @@ proptest! {
         prop_assert!(partition.rows.system.is_empty());
     }
 }
+
+#[test]
+fn a_bounded_increment_changes_nothing_unless_its_result_is_in_range() {
+    use crate::partition::{Bound, Bounds};
+
+    let within = |by, min, max| Action::increment(by, Lifetime::Unlimited, Bounds { min, max });
+    let crossed = |version, number, bound| WriteResult::OutOfBounds { version, number, bound };
+    let mut partition = Partition::default();
+
+    assert_eq!(partition.write("n", within(-1, Some(0), None)), crossed(None, 0, Bound::Min(0)));
+    let three = WriteResult::Incremented { version: Version(1), number: 3 };
+    assert_eq!(partition.write("n", within(3, Some(3), Some(3))), three);
+
+    let version = Some(Version(1));
+    assert_eq!(partition.write("n", within(1, None, Some(3))), crossed(version, 3, Bound::Max(3)));
+    // Moving toward the range is not enough.
+    assert_eq!(partition.write("n", within(1, Some(5), None)), crossed(version, 3, Bound::Min(5)));
+
+    let largest = Bound::Max(i64::MAX);
+    assert_eq!(
+        partition.write("n", within(i64::MAX, None, Some(i64::MAX))),
+        crossed(version, 3, largest)
+    );
+    assert_eq!(
+        partition.write("n", within(i64::MAX, Some(0), None)),
+        WriteResult::Overflow(Version(1))
+    );
+}

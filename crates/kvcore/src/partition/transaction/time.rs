@@ -73,6 +73,7 @@ pub(super) fn valid_until<R: Records>(
             Action::Put { lifetime, .. } => lifetime != Lifetime::Kept,
             Action::Delete | Action::DeleteIfPresent => true,
             Action::Increment { .. }
+            | Action::BoundedIncrement { .. }
             | Action::Append { .. }
             | Action::Patch { .. }
             | Action::Touch { .. }
@@ -92,6 +93,7 @@ pub(super) fn valid_until<R: Records>(
 fn map_ttl(mut write: Write, map: impl Fn(u64) -> Lifetime) -> Write {
     if let Action::Put { lifetime, .. }
     | Action::Increment { lifetime, .. }
+    | Action::BoundedIncrement { lifetime, .. }
     | Action::Patch { lifetime, .. }
     | Action::Touch { lifetime } = &mut write.action
         && let Lifetime::Millis(ttl_ms) = *lifetime

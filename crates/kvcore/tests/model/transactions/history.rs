@@ -217,6 +217,7 @@ fn without_version(mut result: WriteResult) -> WriteResult {
         | WriteResult::ConditionFailed(Some(version))
         | WriteResult::NotANumber(version)
         | WriteResult::Overflow(version) => *version = Version::MISSING,
+        WriteResult::OutOfBounds { version, .. } => *version = version.and(Some(Version::MISSING)),
         WriteResult::Read(Some(row)) => {
             *row = encode_without_version(Record::decode(row.clone()).expect("a valid record"));
         }
