@@ -115,7 +115,7 @@ pub enum Command {
     Slow(slow::Args),
     /// Show or change the nodes' log levels, without a restart.
     LogLevel(log_level::Args),
-    /// Manage rate limits for key prefixes.
+    /// Manage rate limits and storage quotas for key prefixes.
     Limit(limit::Args),
     /// Stream changes to keys until interrupted.
     Watch(watch::Args),

@@ -27,6 +27,7 @@ pub mod runtime;
 pub mod service;
 pub mod snapshot;
 pub mod status;
+pub mod storage_quotas;
 pub mod tls;
 pub mod transport;
 pub mod view;

@@ -167,6 +167,12 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         false
     }
 
+    /// Returns whether writes that add data to this key are rejected. Its other writes must then not share
+    /// a command with them.
+    fn is_over_quota(&self, _key: &[u8]) -> bool {
+        false
+    }
+
     /// Returns whether the last request to this key's partition has not reached a leader.
     fn is_failing(&self, _key: &[u8]) -> bool {
         false

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from base64 import urlsafe_b64decode
 from urllib.parse import unquote_to_bytes
 
@@ -27,6 +28,7 @@ from ringkv import (
     Incr,
     OutcomeUnknownError,
     Put,
+    QuotaExceededError,
     RefusedError,
     UnavailableError,
 )
@@ -164,3 +166,24 @@ def test_retries_are_bounded_for_the_whole_client() -> None:
     calls = [call(nodes, key_request(Get("cart")), 5.0) for _ in range(3000)]
     retries = [next(steps) and steps.send(NO_LEADER) for steps in calls]
     assert sum(isinstance(effect, Send) for effect in retries) == 1000
+
+
+def test_a_write_beyond_a_quota_is_not_retried_and_keeps_its_node() -> None:
+    problem = {
+        "type": "urn:ringkv:problem:quota-exceeded",
+        "status": 429,
+        "code": "disk-full",
+        "outcome": "not_applied",
+        "retry": "safe",
+    }
+    exceeded = Answer(429, {"kv-ring-epoch": "1"}, json.dumps(problem).encode())
+    network = Network([exceeded, value(b"hello", 1)])
+    nodes = network.nodes()
+
+    with pytest.raises(QuotaExceededError):
+        network.run(call(nodes, key_request(Put("a/1", "v")), 5.0))
+    network.run(call(nodes, key_request(Get("a/1")), 5.0))
+    assert network.order == ["n1", "n1"]
+
+    with pytest.raises(OutcomeUnknownError):
+        execute(Network([SILENT, exceeded]), Put("a/1", "v"))

@@ -257,6 +257,12 @@ table! {
         VolatileStorage = "volatile-storage", Warning, Ongoing, "disks",
             "A node's data directory is in memory, as on tmpfs",
             "replace the node with one that uses a disk", "production.md";
+        QuotaNearlyExceeded = "quota-nearly-exceeded", Warning, Ongoing, "quotas",
+            "A key prefix uses at least 80% of its storage quota",
+            "delete keys, or raise the quota", "quotas.md";
+        QuotaExceeded = "quota-exceeded", Warning, Ongoing, "quotas",
+            "Writes under a key prefix are rejected, because it has reached its storage quota",
+            "delete keys, or raise the quota", "quotas.md";
     }
 }
 

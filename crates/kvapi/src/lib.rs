@@ -38,6 +38,7 @@ pub mod overview;
 pub mod paths;
 pub mod plans;
 pub mod problem;
+pub mod quotas;
 pub mod rate_limits;
 pub mod recovery;
 pub mod scan;

@@ -15,6 +15,8 @@ use crate::kv::{LeaderHint, OwnerHint};
 
 /// Prefix of a problem's `type`; the code follows.
 pub const TYPE_PREFIX: &str = "urn:ringkv:problem:";
+/// The `type` of [`Problem::quota_exceeded`].
+pub const QUOTA_EXCEEDED_TYPE: &str = "urn:ringkv:problem:quota-exceeded";
 
 /// Whether the request was applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
@@ -321,6 +323,26 @@ impl Problem {
             retry: facts.retry,
             ..Self::default()
         }
+    }
+
+    /// Creates the problem for a write beyond a storage quota.
+    ///
+    /// [`ProblemCode`] cannot grow, so only the `type` is new. After [`ProblemCode::DiskFull`], released
+    /// clients do not retry, keep their node, and remember an earlier unknown outcome. The status is 429,
+    /// because proxies and alerts take 507 for a fault of the node.
+    pub fn quota_exceeded(detail: impl Into<String>) -> Self {
+        Self {
+            type_uri: QUOTA_EXCEEDED_TYPE.to_owned(),
+            title: "The storage quota is exceeded".to_owned(),
+            status: StatusCode::TOO_MANY_REQUESTS.as_u16(),
+            ..Self::new(ProblemCode::DiskFull, detail)
+        }
+    }
+
+    /// Returns whether a storage quota has rejected the write.
+    #[must_use]
+    pub fn is_quota_exceeded(&self) -> bool {
+        self.type_uri == QUOTA_EXCEEDED_TYPE
     }
 
     /// Sets the ring epoch.

@@ -237,6 +237,8 @@ impl Level {
     /// Nodes with full disks are the last choice for group 0's voters.
     pub const VOTERS_WITH_SPACE: Self = Self(18);
 
+    /// Key prefixes can have storage quotas.
+    pub const STORAGE_QUOTAS: Self = Self(18);
     /// An increment can have a minimum and a maximum.
     pub const BOUNDED_COUNTERS: Self = Self(18);
     /// Redis has `SET IFEQ`, `DELIFEQ` and `HSCAN NOVALUES`.

@@ -240,6 +240,28 @@ impl Operation {
         !matches!(self.kind, OperationKind::Lookup(_) | OperationKind::ReadHash(_))
     }
 
+    /// Returns whether the operation can create its key or enlarge its value.
+    pub(crate) fn can_add_data(&self) -> bool {
+        match &self.kind {
+            OperationKind::Put { .. }
+            | OperationKind::PutIfEqual { .. }
+            | OperationKind::GetAndSet { .. }
+            | OperationKind::Increment(_)
+            | OperationKind::IncrementFloat(_)
+            | OperationKind::Append(_)
+            | OperationKind::Overwrite { .. } => true,
+            OperationKind::WriteHash(write) => !matches!(write, HashWrite::Delete(_)),
+            OperationKind::Lookup(_)
+            | OperationKind::ReadHash(_)
+            | OperationKind::Delete
+            | OperationKind::DeleteIfEqual(_)
+            | OperationKind::GetAndDelete
+            | OperationKind::GetAndExpire(_)
+            | OperationKind::Expire(..)
+            | OperationKind::Persist => false,
+        }
+    }
+
     /// Returns the feature level from which every node can execute the operation.
     #[must_use]
     pub fn since(&self) -> Level {

@@ -89,6 +89,13 @@ impl Reply {
         Self::error(format_args!("not supported: {reason}"))
     }
 
+    /// Creates the error for a write beyond a storage quota. It has the code with which Redis rejects writes
+    /// beyond `maxmemory`, so clients neither retry it nor leave the node.
+    #[must_use]
+    pub fn quota_exceeded(cause: impl std::fmt::Display) -> Self {
+        Self::Error(format!("OOM {cause}; nothing was changed"))
+    }
+
     /// Returns whether [`Reply::unsupported`] has created this reply.
     pub(crate) fn is_unsupported(&self) -> bool {
         matches!(self, Self::Error(text) if text.starts_with("ERR not supported: "))

@@ -181,6 +181,9 @@ pub enum NotRun {
 /// several hashes parsed.
 pub type Guard<'a> = dyn Fn(usize) -> bool + 'a;
 
+/// Returns the error for a key whose storage quota is exceeded.
+pub type QuotaCheck<'a> = dyn Fn(&[u8]) -> Result<(), Reply> + 'a;
+
 /// The reason that a transaction stops and its writes are discarded.
 #[derive(Debug)]
 enum Stop {
@@ -199,18 +202,26 @@ pub struct Round<'a> {
     reply_bytes: usize,
     rejected: Vec<&'static str>,
     scope: Scope,
+    quotas: Option<Box<QuotaCheck<'a>>>,
 }
 
 impl<'a> Round<'a> {
     /// Creates an empty round. Each read of `source` must be linearizable.
     pub fn new(context: Context, source: &'a mut Source<'a>) -> Self {
         let workspace = Workspace::new(context, source);
-        Self { workspace, reply_bytes: 0, rejected: Vec::new(), scope: Scope::OneTag }
+        Self { workspace, reply_bytes: 0, rejected: Vec::new(), scope: Scope::OneTag, quotas: None }
     }
 
     #[must_use]
     pub fn with_scope(self, scope: Scope) -> Self {
         Self { scope, ..self }
+    }
+
+    /// Rejects each transaction as a whole if one of its commands has added data to a key that fails the
+    /// check.
+    #[must_use]
+    pub fn with_quotas(self, quotas: Option<Box<QuotaCheck<'a>>>) -> Self {
+        Self { quotas, ..self }
     }
 
     /// Runs a transaction on top of the round's earlier transactions.
@@ -257,7 +268,9 @@ impl<'a> Round<'a> {
             steps.map(|it| (parse(&it.words, origin(it.database)), it.database)).collect();
         let workspace = &mut self.workspace;
         let rejected = &mut self.rejected;
-        let mut executor = Executor { workspace, transaction, rejected, guard, scope: self.scope };
+        let quotas = self.quotas.as_deref();
+        let mut executor =
+            Executor { workspace, transaction, rejected, guard, scope: self.scope, quotas };
         for (key, condition) in &transaction.watched {
             executor.require_tag(key)?;
             if !executor.workspace.is_unchanged(key, *condition)? {

@@ -24,6 +24,8 @@ mod traffic;
 
 mod keys;
 
+mod quotas;
+
 mod events;
 
 mod page;
@@ -31,7 +33,8 @@ mod page;
 pub use assets::{Asset, SCRIPT, STYLE};
 pub use model::{
     Alarm, Cluster, Condition, Data, Event, Health, HotKey, HotKeys, Load, Located, Move, Node,
-    Outcome, Partition, Plan, Preview, RequestStats, Selection, Stage, Staged, Step, Traffic, Wait,
+    Outcome, Partition, Plan, Preview, Quota, RequestStats, Selection, Stage, Staged, Step,
+    Traffic, Wait,
 };
 pub use page::Page;
 

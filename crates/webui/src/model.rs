@@ -35,8 +35,21 @@ pub struct Cluster {
     pub plan: Option<Plan>,
     pub traffic: Traffic,
     pub hot_keys: HotKeys,
+    pub quotas: Vec<Quota>,
     /// The latest events, newest first.
     pub events: Vec<Event>,
+}
+
+/// The storage quota of a key prefix.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Quota {
+    pub prefix: Vec<u8>,
+    pub bytes: u64,
+    /// The last measured usage, if it is known.
+    pub used_bytes: Option<u64>,
+    /// The bytes that were written after that measurement.
+    pub written_bytes: u64,
+    pub is_exceeded: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use maud::{DOCTYPE, Markup, html};
 use crate::assets::{SCRIPT, STYLE};
 use crate::model::{Cluster, Condition, Data, Selection};
 use crate::words::{bytes, counted, sentence};
-use crate::{events, keys, nodes, plan, ring, traffic};
+use crate::{events, keys, nodes, plan, quotas, ring, traffic};
 
 /// Maximum number of alarms shown.
 const ALARMS_MAX: usize = 12;
@@ -105,6 +105,7 @@ fn body(cluster: &Cluster, selection: &Selection) -> Markup {
                         }
                         @if is_long { (traffic) }
                         (keys::hot(cluster, selection))
+                        @if !cluster.quotas.is_empty() { (quotas::panel(&cluster.quotas)) }
                     }
                     div.column {
                         @if let Some(staged) = &cluster.staged { (plan::staged(staged)) }

@@ -70,6 +70,7 @@ mod outage;
 mod pinned;
 mod power_loss;
 mod proxies;
+mod quotas;
 mod races;
 mod rate_limits;
 mod read_only;

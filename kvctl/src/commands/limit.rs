@@ -1,11 +1,14 @@
-//! `kvctl limit`: manages rate limits for key prefixes.
+//! `kvctl limit`: manages rate limits and storage quotas for key prefixes.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
 
 use comfy_table::{Cell, CellAlignment};
-use kvapi::paths;
+use kvapi::quotas::{QUOTAS_PATH, Quota, QuotaRequest, Quotas};
 use kvapi::rate_limits::{RATE_LIMITS_PATH, RateLimit, RateLimits};
+use kvapi::{Client, ClientError, ProblemCode, paths};
+use serde::Serialize;
 
 use crate::exit::Failure;
 use crate::globals::Globals;
@@ -21,88 +24,209 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// List rate limits.
+    /// List rate limits, and storage quotas with their usage.
     Ls,
-    /// Set a cluster-wide rate limit for keys with a prefix.
+    /// Set a cluster-wide rate limit or a storage quota for keys with a prefix.
     Set {
         /// Key prefix; '' matches all keys.
         prefix: OsString,
         #[command(flatten)]
         limit: Limit,
     },
-    /// Remove a rate limit.
+    /// Remove the rate limit and the storage quota of a prefix.
     Rm {
         /// Key prefix of the limit to remove.
         prefix: OsString,
     },
 }
 
-/// A rate limit; an omitted rate is unlimited.
+/// The two rates are set together, and the quota separately.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 struct Limit {
-    /// Reads per second [default: unlimited].
+    /// Reads per second; unlimited if only --writes is given.
     #[arg(long, value_name = "N", value_parser = whole::<u64>)]
     reads: Option<u64>,
-    /// Writes per second [default: unlimited].
+    /// Writes per second; unlimited if only --reads is given.
     #[arg(long, value_name = "N", value_parser = whole::<u64>)]
     writes: Option<u64>,
+    /// Storage quota for live keys and values before replication, such as 10GiB, or `unlimited` [default: unchanged].
+    #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
+    bytes: Option<QuotaSize>,
+}
+
+/// `None` is unlimited.
+#[derive(Clone, Copy, Debug)]
+struct QuotaSize(Option<u64>);
+
+#[derive(Serialize)]
+struct Limits {
+    limits: Vec<RateLimit>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    quotas: Vec<Quota>,
 }
 
 pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
     let client = globals.client();
-    let set = async |prefix: OsString, reads, writes| {
-        let limit = RateLimit { reads, writes, ..unlimited(prefix) };
-        client.order(RATE_LIMITS_PATH, &limit).await
-    };
-
-    let limits: RateLimits = match command {
-        Command::Ls => client.ask(RATE_LIMITS_PATH).await?,
-        Command::Set { prefix, limit } => set(prefix, limit.reads, limit.writes).await?,
-        Command::Rm { prefix } => {
-            let known: RateLimits = client.ask(RATE_LIMITS_PATH).await?;
-            let has_prefix =
-                |limit: &RateLimit| prefix_of(limit).as_deref() == Some(prefix.as_bytes());
-            if !known.limits.iter().any(has_prefix) {
-                let message = format!(
-                    "no rate limit is set for prefix `{}`",
-                    output::printable(prefix.as_bytes())
-                );
-                return Err(Failure::usage(message).with_hint("kvctl limit ls"));
+    match command {
+        Command::Ls => {}
+        Command::Set { prefix, limit } => {
+            // First, because an older cluster rejects it, and nothing should then have changed.
+            if let Some(QuotaSize(bytes)) = limit.bytes {
+                set_quota(&client, &prefix, bytes).await?;
             }
-            set(prefix, None, None).await?
+            if limit.reads.is_some() || limit.writes.is_some() {
+                set_rates(&client, &prefix, limit.reads, limit.writes).await?;
+            }
         }
-    };
+        Command::Rm { prefix } => remove(&client, &prefix).await?,
+    }
 
+    let limits = list(&client).await?;
     if globals.output == Format::Json {
         return output::json(&limits);
     }
-    if limits.limits.is_empty() {
+    if limits.limits.is_empty() && limits.quotas.is_empty() {
         return output::text("no limits\n");
     }
-
-    let rows = limits.limits.iter().map(|limit| row(limit, globals.is_wide()));
-    output::text(&globals.table(&["prefix", "reads/s", "writes/s"], rows.collect()))
+    output::text(&table(globals, &limits))
 }
 
-fn unlimited(prefix: OsString) -> RateLimit {
-    let (prefix, prefix_b64) = match String::from_utf8(prefix.into_vec()) {
-        Ok(prefix) => (Some(prefix), None),
-        Err(bytes) => (None, Some(paths::encode_key64(bytes.as_bytes()))),
+fn parse_quota(text: &str) -> Result<QuotaSize, String> {
+    if text.trim().eq_ignore_ascii_case("unlimited") {
+        return Ok(QuotaSize(None));
+    }
+    kvinput::value::size(text).map(|bytes| QuotaSize(Some(bytes)))
+}
+
+async fn list(client: &Client) -> Result<Limits, ClientError> {
+    let RateLimits { limits } = client.ask(RATE_LIMITS_PATH).await?;
+
+    let quotas = match client.ask::<Quotas>(QUOTAS_PATH).await {
+        Err(error) if is_unknown_route(&error) => Vec::new(),
+        response => response?.quotas,
     };
-    RateLimit { prefix, prefix_b64, reads: None, writes: None }
+    Ok(Limits { limits, quotas })
 }
 
-fn prefix_of(limit: &RateLimit) -> Option<Vec<u8>> {
+fn is_unknown_route(error: &ClientError) -> bool {
+    error.problem().is_some_and(|problem| problem.code == ProblemCode::NoSuchRoute)
+}
+
+async fn set_rates(
+    client: &Client,
+    prefix: &OsStr,
+    reads: Option<u64>,
+    writes: Option<u64>,
+) -> Result<(), Failure> {
+    let (prefix, prefix_b64) = text_or_base64(prefix);
+    let _: RateLimits =
+        client.order(RATE_LIMITS_PATH, &RateLimit { prefix, prefix_b64, reads, writes }).await?;
+    Ok(())
+}
+
+async fn set_quota(client: &Client, prefix: &OsStr, bytes: Option<u64>) -> Result<(), Failure> {
+    let mut request = QuotaRequest::default();
+    (request.prefix, request.prefix_b64) = text_or_base64(prefix);
+    request.bytes = bytes;
+
+    match client.order(QUOTAS_PATH, &request).await {
+        Ok(Quotas { .. }) => Ok(()),
+        Err(error) if is_unknown_route(&error) => {
+            let failure = Failure::usage("the node's release has no storage quotas");
+            Err(failure.with_hint("upgrade all nodes, and run `kvctl upgrade finish`"))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn remove(client: &Client, prefix: &OsStr) -> Result<(), Failure> {
+    let known = list(client).await?;
+    let wanted = Some(prefix.as_bytes().to_vec());
+    let has_rates = known.limits.iter().any(|limit| prefix_of_rates(limit) == wanted);
+    let has_quota = known.quotas.iter().any(|quota| prefix_of_quota(quota) == wanted);
+
+    if !has_rates && !has_quota {
+        let prefix = output::printable(prefix.as_bytes());
+        let message = format!("no rate limit is set for prefix `{prefix}`, and no quota");
+        return Err(Failure::usage(message).with_hint("kvctl limit ls"));
+    }
+
+    if has_quota {
+        set_quota(client, prefix, None).await?;
+    }
+    if has_rates {
+        set_rates(client, prefix, None, None).await?;
+    }
+    Ok(())
+}
+
+fn text_or_base64(prefix: &OsStr) -> (Option<String>, Option<String>) {
+    match prefix.to_str() {
+        Some(text) => (Some(text.to_owned()), None),
+        None => (None, Some(paths::encode_key64(prefix.as_bytes()))),
+    }
+}
+
+/// Returns `None` if the token may not read the prefix.
+fn prefix_of_rates(limit: &RateLimit) -> Option<Vec<u8>> {
     output::key_of(limit.prefix.as_deref(), limit.prefix_b64.as_deref())
 }
 
-fn row(limit: &RateLimit, is_wide: bool) -> Vec<Cell> {
-    let number = |number: Option<u64>| {
-        let text = number.map_or("unlimited".to_owned(), |number| number.to_string());
-        Cell::new(text).set_alignment(CellAlignment::Right)
+fn prefix_of_quota(quota: &Quota) -> Option<Vec<u8>> {
+    output::key_of(quota.prefix.as_deref(), quota.prefix_b64.as_deref())
+}
+
+/// Renders a row for each prefix. The columns of quotas appear only if there is a quota.
+fn table(globals: &Globals, Limits { limits, quotas }: &Limits) -> String {
+    let mut by_prefix: BTreeMap<_, _> =
+        quotas.iter().map(|quota| (prefix_of_quota(quota), quota)).collect();
+    let mut entries = Vec::new();
+    for limit in limits {
+        let prefix = prefix_of_rates(limit);
+        let quota = by_prefix.remove(&prefix);
+        entries.push((prefix, Some(limit), quota));
+    }
+    entries.extend(by_prefix.into_iter().map(|(prefix, quota)| (prefix, None, Some(quota))));
+    entries.sort_by(|one, other| one.0.cmp(&other.0));
+
+    // A hidden rate limit may belong to any prefix.
+    let has_hidden = entries.iter().any(|(prefix, ..)| prefix.is_none());
+    let mut rows = Vec::new();
+    for (prefix, limit, quota) in entries {
+        let name = prefix
+            .map_or_else(output::hidden_key_cell, |it| output::key_cell(&it, globals.is_wide()));
+        let absent = if limit.is_none() && has_hidden { "unknown" } else { "unlimited" };
+        let rate =
+            |rate: Option<u64>| number(rate.map_or_else(|| absent.to_owned(), |it| it.to_string()));
+
+        let mut row =
+            vec![name, rate(limit.and_then(|it| it.reads)), rate(limit.and_then(|it| it.writes))];
+        if !quotas.is_empty() {
+            row.extend(quota_cells(quota));
+        }
+        rows.push(row);
+    }
+
+    let columns = ["prefix", "reads/s", "writes/s", "quota", "used", "written since"];
+    globals.table(&columns[..if quotas.is_empty() { 3 } else { 6 }], rows)
+}
+
+fn quota_cells(quota: Option<&Quota>) -> [Cell; 3] {
+    let Some(quota) = quota else { return ["unlimited", "-", "-"].map(number) };
+    let size = number(output::bytes(quota.bytes));
+    let Some(used) = quota.used_bytes.map(output::bytes) else {
+        return [size, number("unknown"), number("-")];
     };
-    let prefix =
-        prefix_of(limit).map_or_else(output::hidden_key_cell, |it| output::key_cell(&it, is_wide));
-    vec![prefix, number(limit.reads), number(limit.writes)]
+
+    let used = if quota.exceeded {
+        output::alarming(&format!("{used} (exceeded)"))
+    } else {
+        Cell::new(used)
+    };
+    [size, used.set_alignment(CellAlignment::Right), number(output::bytes(quota.written_bytes))]
+}
+
+fn number(text: impl ToString) -> Cell {
+    Cell::new(text).set_alignment(CellAlignment::Right)
 }

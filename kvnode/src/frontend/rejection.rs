@@ -131,6 +131,9 @@ pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
         RequestError::RateLimited(_) => {
             problem(ProblemCode::RateLimited).with_hint("kvctl limit ls")
         }
+        RequestError::QuotaExceeded(_) => {
+            Problem::quota_exceeded(detail).with_hint("kvctl limit ls")
+        }
         RequestError::ContentTypeTooLong { bytes: _ } => problem(ProblemCode::MalformedRequest),
         RequestError::DiskFull => problem(ProblemCode::DiskFull).with_hint("kvctl status"),
         RequestError::ReadOnly { until_ms: _ } => {

@@ -10,6 +10,7 @@ use crate::observability::logging;
 use crate::replica::store::LocalStore;
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
 use crate::rpc::messages::{PeerRequest, PeerResponse};
+use crate::transport::Peers;
 
 impl Node {
     /// Returns `None` if the node does not respond in time.
@@ -19,14 +20,25 @@ impl Node {
         query: DiagnosticQuery,
         deadline: Instant,
     ) -> Option<Diagnostic> {
-        if node == self.id() {
-            return answer(self.router.store(), query, deadline).await.ok();
-        }
+        query_node(self.router.store(), &self.peers, node, query, deadline).await
+    }
+}
 
-        match self.peers.call(node, PeerRequest::Diagnose(query), deadline).await {
-            Ok(PeerResponse::Diagnostic(diagnostic)) => Some(diagnostic),
-            Ok(_) | Err(_) => None,
-        }
+/// Returns `None` if the node does not respond in time.
+pub(super) async fn query_node(
+    store: &LocalStore,
+    peers: &Peers,
+    node: NodeId,
+    query: DiagnosticQuery,
+    deadline: Instant,
+) -> Option<Diagnostic> {
+    if node == store.node {
+        return answer(store, query, deadline).await.ok();
+    }
+
+    match peers.call(node, PeerRequest::Diagnose(query), deadline).await {
+        Ok(PeerResponse::Diagnostic(diagnostic)) => Some(diagnostic),
+        Ok(_) | Err(_) => None,
     }
 }
 
@@ -42,6 +54,11 @@ pub(super) async fn answer(
         DiagnosticQuery::TokenUses => Diagnostic::TokenUses(store.activity.tokens.report()),
         DiagnosticQuery::Usage { query, partitions } => {
             Diagnostic::Usage(Box::new(store.usage(query, partitions, deadline).await?))
+        }
+        DiagnosticQuery::QuotaWrites => Diagnostic::QuotaWrites(store.quota_writes()),
+        DiagnosticQuery::QuotaSample { prefix, partitions } => {
+            let (bytes, partitions) = store.sample_prefix(prefix, partitions, deadline).await?;
+            Diagnostic::QuotaSample { bytes, partitions }
         }
         DiagnosticQuery::LogLevel(level) => {
             if let Some(level) = level {

@@ -10,6 +10,7 @@ mod housekeeping;
 mod journal_sync;
 mod peer_requests;
 mod peer_service;
+mod quotas;
 mod self_replacement;
 pub mod service;
 mod stalled_exit;
@@ -209,6 +210,7 @@ impl Node {
             counters: Default::default(),
             hot_keys: HotKeys::default(),
             limiter: limiter.clone(),
+            quotas: Default::default(),
             faults: config.faults,
             disk_reads: Default::default(),
             transactions: TransactionQueues::new(memory.pool(Purpose::Transactions).clone()),

@@ -274,6 +274,13 @@ impl PeerService for PeerHandler {
                     self.snapshots.clone().serve_rows(database, partition, query, responder),
                 );
             }
+            PeerRequest::FindRecord { partition, location } => {
+                self.respond_async(responder, async move |store| {
+                    let is_found =
+                        store.has_idempotency_record(partition, &location, deadline).await;
+                    to_response(is_found, PeerResponse::RecordFound)
+                })
+            }
             PeerRequest::DiscardUnreadable(discard) => {
                 self.respond_async(responder, async move |store| {
                     store.core.deliver(Event::DiscardUnreadable(discard)).await;
@@ -378,6 +385,7 @@ fn rejection(error: RequestError) -> Rejection {
         | RequestError::NoCut { .. }
         | RequestError::CutFailed { .. }
         | RequestError::RateLimited(_)
+        | RequestError::QuotaExceeded(_)
         | RequestError::ContentTypeTooLong { .. } => Rejection::Malformed,
     }
 }

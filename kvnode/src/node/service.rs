@@ -97,6 +97,10 @@ impl KeyService for NodeService {
         let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
             self.node.limiter().admit_command(&command)?;
+            if router.store().quotas.rejects_any() {
+                // Boxed to keep the future small.
+                Box::pin(router.check_quotas(&command, options)).await?;
+            }
             router.write(command, options).await
         })
     }
@@ -115,6 +119,9 @@ impl KeyService for NodeService {
         let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
             self.node.limiter().admit_writes(&transaction.writes)?;
+            if router.store().quotas.rejects_any() {
+                Box::pin(router.check_transaction_quotas(&transaction, allowance.deadline)).await?;
+            }
             router.execute_transaction(transaction, &allowance).await
         })
     }
@@ -162,7 +169,11 @@ impl KeyService for NodeService {
     }
 
     fn may_group(&self, key: &[u8]) -> bool {
-        !self.node.limiter().covers(key)
+        !self.node.limiter().covers(key) && !self.is_over_quota(key)
+    }
+
+    fn is_over_quota(&self, key: &[u8]) -> bool {
+        self.node.router().store().quotas.check(key).is_err()
     }
 
     fn is_failing(&self, key: &[u8]) -> bool {

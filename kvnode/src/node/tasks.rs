@@ -7,6 +7,7 @@ use tokio::task::AbortHandle;
 use super::Node;
 use super::credentials::maintain_credentials;
 use super::housekeeping::{await_readiness, share_rate_limits, tick_admission};
+use super::quotas::{UsageMonitor, follow_quotas};
 use crate::control::eviction::Evictor;
 use crate::control::set_aside::SetAsideKeeper;
 
@@ -71,6 +72,10 @@ impl Node {
         tasks.spawn(core.pacer().clone().run());
         tasks.spawn(share_rate_limits(self.limiter.clone(), Arc::clone(router)));
         tasks.spawn(tick_admission(self.admission.clone(), core.clone(), view.clone()));
+
+        // Storage quotas.
+        tasks.spawn(follow_quotas(router.store().quotas.clone(), view.clone()));
+        tasks.spawn(UsageMonitor { router: Arc::clone(router), peers: self.peers.clone() }.run());
 
         // Status and history.
         tasks.spawn(await_readiness(Arc::clone(router)));

@@ -81,6 +81,10 @@ pub fn reply_dropped() -> Reply {
 /// Converts an `ApiError` to an error reply.
 pub fn api_error_reply(error: ApiError) -> Reply {
     let problem = error.into_problem();
+    if problem.is_quota_exceeded() {
+        return Reply::quota_exceeded(problem.detail);
+    }
+
     let detail = problem.detail;
     match (problem.code, problem.outcome, problem.retry) {
         (ProblemCode::Unauthenticated, _, _) => Reply::Error(NOAUTH.to_owned()),

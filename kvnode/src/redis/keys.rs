@@ -184,11 +184,13 @@ impl<'a> Keys<'a> {
     }
 
     /// Executes several single-write operations on the same key in one log entry.
-    pub async fn write_series(&self, mut operations: Vec<Operation>) -> Vec<Reply> {
-        if operations.len() == 1 {
-            return vec![
-                self.execute_one(operations.remove(0)).await.unwrap_or_else(|error| error),
-            ];
+    pub async fn write_series(&self, operations: Vec<Operation>) -> Vec<Reply> {
+        if operations.len() == 1 || self.frontend.service().is_over_quota(&operations[0].key) {
+            let mut replies = Vec::with_capacity(operations.len());
+            for operation in operations {
+                replies.push(self.execute_one(operation).await.unwrap_or_else(|error| error));
+            }
+            return replies;
         }
 
         let failed = |error: Reply| vec![error; operations.len()];

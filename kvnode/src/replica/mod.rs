@@ -10,6 +10,7 @@ pub(crate) mod lock_queues;
 mod locks;
 mod multi_key;
 mod overload;
+mod quotas;
 pub(crate) mod reads;
 mod resolved;
 pub(crate) mod scan;

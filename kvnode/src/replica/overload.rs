@@ -169,6 +169,7 @@ impl LocalStore {
             replica.note_writes(writes);
             self.counters.writes.increment(writes);
             self.hot_keys.note_command(command);
+            self.quotas.note_command(command);
         }
         Ok(Some(reserved))
     }

@@ -35,6 +35,7 @@ use crate::rate_limits::{Limiter, RatesByPrefix};
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
+use crate::storage_quotas::StorageQuotas;
 use crate::transport::Responder;
 use crate::view::ViewHandle;
 
@@ -59,6 +60,7 @@ pub(crate) struct LocalStore {
     pub hot_keys: HotKeys,
     pub activity: Arc<ClientActivity>,
     pub limiter: Limiter,
+    pub quotas: StorageQuotas,
     /// Fault injection for tests.
     pub faults: Faults,
     pub scans: Scans,

@@ -203,7 +203,8 @@ impl LocalStore {
             if read_bytes.get() > read_bytes_max { Err(Unreadable) } else { Ok(record) }
         };
 
-        let mut round = Round::new(self.context(), &mut source);
+        let mut round =
+            Round::new(self.context(), &mut source).with_quotas(self.quotas.for_round());
         let began = Instant::now();
         let mut ran = Vec::with_capacity(rest.len());
         let mut locked = Vec::new();

@@ -23,6 +23,7 @@ mod lock_recovery;
 mod multi_key;
 mod outages;
 mod partial_reads;
+mod quotas;
 mod read_only;
 mod request;
 mod route;

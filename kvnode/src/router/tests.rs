@@ -216,6 +216,7 @@ async fn setup(scripts: [Script; 3]) -> Setup {
         lock_queues: Default::default(),
         scans: Scans::new().unwrap(),
         limiter: Limiter::default(),
+        quotas: Default::default(),
         faults: Faults::NONE,
         closing: Arc::default(),
     };

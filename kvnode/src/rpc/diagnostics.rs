@@ -1,5 +1,7 @@
-//! What operators ask each node when they look for a cause. Since feature level 17.
+//! What operators ask each node when they look for a cause, and what the quotas' sampler asks. Since feature level 17.
 
+use bytes::Bytes;
+use kvcore::decisions::quota_sampling::WrittenBytes;
 use placement::PartitionId;
 use serde::{Deserialize, Serialize};
 use storage::{Breakdown, DiskUse, UsageQuery};
@@ -20,6 +22,13 @@ pub enum DiagnosticQuery {
         query: UsageQuery,
         partitions: Vec<PartitionId>,
     },
+    /// Since feature level 18.
+    QuotaWrites,
+    /// Add up the keys with a prefix in these local replicas. Since feature level 18.
+    QuotaSample {
+        prefix: Bytes,
+        partitions: Vec<PartitionId>,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +37,19 @@ pub enum Diagnostic {
     TokenUses(TokenUses),
     LogLevel(String),
     Usage(Box<NodeUsage>),
+    QuotaWrites(QuotaWrites),
+    QuotaSample {
+        bytes: u64,
+        /// How many of the requested partitions `bytes` covers.
+        partitions: u32,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuotaWrites {
+    pub written: WrittenBytes,
+    /// The partitions that the node leads.
+    pub led: Vec<PartitionId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +65,8 @@ impl DiagnosticQuery {
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
-            Self::SlowRequests { .. } | Self::TokenUses => 0,
+            Self::SlowRequests { .. } | Self::TokenUses | Self::QuotaWrites => 0,
+            Self::QuotaSample { prefix, partitions } => prefix.len() + 4 * partitions.len(),
             Self::LogLevel(level) => level.as_ref().map_or(0, String::len),
             Self::Usage { query, partitions } => query.prefix.len() + 4 * partitions.len(),
         }
@@ -58,6 +81,10 @@ impl Diagnostic {
             Self::SlowRequests(entries) => SlowEntry::BYTES_MAX * entries.len(),
             Self::TokenUses(uses) => 32 * uses.tokens.len(),
             Self::LogLevel(level) => level.len(),
+            Self::QuotaWrites(QuotaWrites { written, led }) => {
+                4 * led.len() + written.keys().map(|prefix| 16 + prefix.len()).sum::<usize>()
+            }
+            Self::QuotaSample { .. } => 0,
             Self::Usage(usage) => {
                 let keys = usage.keys.largest_keys.iter().map(|(_, key)| key);
                 usage.keys.groups.keys().chain(keys).map(|name| 32 + name.len()).sum()

@@ -8,6 +8,7 @@ use placement::{Epoch, NodeId, PartitionId};
 use thiserror::Error;
 
 use crate::rate_limits::LimitExceeded;
+use crate::storage_quotas::QuotaExceeded;
 
 /// Whether a failed request took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +88,9 @@ pub enum RequestError {
     /// The rate limit of a key prefix is exceeded.
     #[error(transparent)]
     RateLimited(#[from] LimitExceeded),
+    /// The storage quota of a key prefix is exceeded. Boxed to keep the error small.
+    #[error(transparent)]
+    QuotaExceeded(Box<QuotaExceeded>),
     /// The content type is too long.
     #[error(
         "the content type is {bytes} bytes, more than the limit of {}",
@@ -132,6 +136,7 @@ impl RequestError {
             | Self::NoCut { .. }
             | Self::CutFailed { .. }
             | Self::RateLimited(_)
+            | Self::QuotaExceeded(_)
             | Self::ContentTypeTooLong { .. }
             | Self::DiskFull
             | Self::ReadOnly { .. }
@@ -189,6 +194,7 @@ impl CallError for RequestError {
             | Self::NoCut { .. }
             | Self::CutFailed { .. }
             | Self::RateLimited(_)
+            | Self::QuotaExceeded(_)
             | Self::ContentTypeTooLong { .. }
             | Self::DiskFull
             | Self::ReadOnly { .. }

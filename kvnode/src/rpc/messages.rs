@@ -14,7 +14,7 @@ use kvcore::identity::Fence;
 use kvcore::listing::{ForwardRange, KeyRange, ScanResult};
 use kvcore::log_summary::Anchor;
 use kvcore::partition::transaction::{CutId, Holder, TransactionId};
-use kvcore::partition::{Command, Prefixes, WriteOutcome};
+use kvcore::partition::{Command, Prefixes, RecordLocation, WriteOutcome};
 use kvcore::rebuild::{Discard, RowQuery, SourcePage};
 use kvcore::report::NodeReport;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
@@ -193,6 +193,8 @@ pub enum PeerRequest {
     ReadRows { partition: PartitionId, query: RowQuery },
     /// Give up the rows of the receiver's replica that no replica can read. Since feature level 18.
     DiscardUnreadable(Discard),
+    /// Return whether an idempotency record exists. The receiver must lead the partition. Since feature level 18.
+    FindRecord { partition: PartitionId, location: RecordLocation },
 }
 
 /// The response to a [`PeerRequest`].
@@ -292,6 +294,8 @@ pub enum PeerResponse {
     Diagnostic(Diagnostic),
     /// A page for a rebuild, or `None` if no rows can be trusted. Since feature level 18.
     Rows(Option<Box<SourcePage>>),
+    /// Whether the idempotency record exists. Since feature level 18.
+    RecordFound(bool),
 }
 
 /// A node's identity.
@@ -346,6 +350,7 @@ impl PeerRequest {
                 | Self::RetainCut { .. }
                 | Self::Wounded(_)
                 | Self::IsUncommitted(_)
+                | Self::FindRecord { .. }
                 | Self::SupportedLevel => 512,
                 Self::DiscardUnreadable(discard) => 16 * discard.evicted.len(),
                 Self::RecoverGroup0 { evicted } => 16 * evicted.len(),
@@ -481,6 +486,7 @@ impl PeerResponse {
                 | Self::Transferred
                 | Self::Done
                 | Self::Turn(_)
+                | Self::RecordFound(_)
                 | Self::IsUncommitted(_)
                 | Self::ReadIndex(_)
                 | Self::Compaction(_)

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use kvadmin::hot_keys::HottestKeys;
 use kvadmin::status::downtime::eviction_time;
 use kvadmin::status::plans::stage;
@@ -12,7 +13,7 @@ use kvadmin::status::warnings::token_expiries;
 use kvadmin::view::View;
 use kvapi::alarms::{AlarmKind, WarningKind};
 use kvapi::plans::MoveStage;
-use kvcore::cluster::Health;
+use kvcore::cluster::{Health, Quota};
 use kvcore::decisions::survey::Survey;
 use kvcore::report::{NodeReport, RaftRole, ReplicaReport, Reports};
 use migration::Plan;
@@ -52,7 +53,39 @@ pub fn render(view: &View, here: NodeId, own: &Reports, view_age: Duration) -> S
         &one(kvadmin::status::read_only_partitions(view, own).count() as f64),
     );
     plans(&mut text, view);
+    quotas(&mut text, view);
     text
+}
+
+fn quotas(text: &mut String, view: &View) {
+    type Measure = fn(&Quota) -> Option<u64>;
+    let measures: [(&str, &str, Measure); 3] = [
+        ("ringkv_quota_bytes", "Storage quota of a key prefix.", |it| Some(it.bytes_max)),
+        ("ringkv_quota_used_bytes", "Last measured usage of a quota, if known.", |it| {
+            Some(it.usage?.bytes)
+        }),
+        (
+            "ringkv_quota_written_bytes",
+            "Bytes written under a quota since its usage was measured.",
+            |it| Some(it.usage?.written_since),
+        ),
+    ];
+
+    for (name, help, measure) in measures {
+        let sample = |(prefix, quota): (&Bytes, &Quota)| {
+            Some((prefix_label(prefix), measure(quota)? as f64))
+        };
+        gauge(text, name, help, &Vec::from_iter(view.state.quotas.iter().filter_map(sample)));
+    }
+}
+
+/// Returns a label that no other prefix has. Only escaped prefixes contain a backslash.
+fn prefix_label(prefix: &[u8]) -> String {
+    let is_plain = |text: &&str| !text.contains(|it: char| it == '\\' || it.is_control());
+    let text = str::from_utf8(prefix).ok().filter(is_plain);
+
+    let text = text.map_or_else(|| prefix.escape_ascii().to_string(), str::to_owned);
+    format!("prefix=\"{}\"", text.replace('\\', r"\\").replace('"', r#"\""#))
 }
 
 fn alarms(text: &mut String, view: &View, here: NodeId, report: &NodeReport) {

@@ -81,10 +81,22 @@ impl PageInput<'_> {
             plan,
             traffic: self.traffic(),
             hot_keys: hot_keys(self.hot_keys),
+            quotas: self.quotas(),
             events: self.events.iter().rev().map(event).collect(),
             staged: (!status.staged.is_empty()).then(|| staged(status, self.draft)),
             ..Cluster::default()
         }
+    }
+
+    fn quotas(&self) -> Vec<webui::Quota> {
+        let quotas = self.view.state.quotas.iter().map(|(prefix, quota)| webui::Quota {
+            prefix: prefix.to_vec(),
+            bytes: quota.bytes_max,
+            used_bytes: quota.usage.map(|usage| usage.bytes),
+            written_bytes: quota.usage.map_or(0, |usage| usage.written_since),
+            is_exceeded: quota.is_exceeded(),
+        });
+        quotas.collect()
     }
 
     fn node(&self, node: &NodeStatus) -> Node {

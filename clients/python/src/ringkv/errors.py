@@ -67,6 +67,10 @@ class UnavailableError(RingkvError):
         """The unavailable partition, if a node named it. A scan can skip it with `skip_partitions`."""
 
 
+class QuotaExceededError(UnavailableError):
+    """The key's prefix has reached its storage quota, and nothing was written. Reads and deletes still work."""
+
+
 class AccessError(RingkvError):
     """The token is missing, invalid or expired, or does not permit the request. Nothing was written."""
 

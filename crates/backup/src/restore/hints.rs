@@ -15,7 +15,9 @@ pub(super) fn with_resume_hint(error: Error) -> Error {
         Some(ClientError::Unreachable { .. }) => {
             "check the nodes with `kvctl status`, then run the same command again to resume"
         }
-        Some(ClientError::Problem(problem)) if problem.code == ProblemCode::DiskFull => {
+        Some(ClientError::Problem(problem))
+            if problem.code == ProblemCode::DiskFull && !problem.is_quota_exceeded() =>
+        {
             "free disk space on the nodes that `kvctl status` shows as full, then run the same \
              command again to resume"
         }

@@ -199,6 +199,7 @@ fn cluster_rejection(rejection: &ClusterRejection, detail: &str, view: Option<&V
         | ClusterRejection::InRing { .. }
         | ClusterRejection::IllegalRing { .. }
         | ClusterRejection::TooManyRateLimits
+        | ClusterRejection::TooManyQuotas
         | ClusterRejection::TooManyTokens
         | ClusterRejection::TokenNameTaken { .. }
         | ClusterRejection::NotReady { .. } => problem(ProblemCode::Conflict),

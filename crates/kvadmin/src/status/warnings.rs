@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvapi::alarms::WarningKind;
 use kvapi::moment::utc;
 use kvapi::warnings::Warning;
+use kvapi::words::{bytes, printable};
 use kvcore::Level;
-use kvcore::cluster::{AccessToken, ClusterState};
+use kvcore::cluster::{AccessToken, ClusterState, Quota};
 use kvcore::report::Reports;
 
 use super::health_summary::runs_old_release;
@@ -43,6 +44,11 @@ pub fn find(view: &View, reports: &Reports, now_ms: u64) -> Vec<Warning> {
         (WarningKind::BackupOverdue, Vec::from_iter(backups(state, now_ms))),
         (WarningKind::ReleaseTooOld, Vec::from_iter(old_releases(view, reports))),
         (WarningKind::VolatileStorage, volatile_storage(view, reports)),
+        (WarningKind::QuotaExceeded, quotas(state, Quota::is_exceeded)),
+        (
+            WarningKind::QuotaNearlyExceeded,
+            quotas(state, |it| it.is_nearly_exceeded() && !it.is_exceeded()),
+        ),
     ];
     let warnings = by_kind.map(|(kind, details)| {
         shortened(details, "more like these")
@@ -185,6 +191,28 @@ fn wildcard_tokens(state: &ClusterState, now_ms: u64) -> Vec<String> {
         format!("a prefix of token {name} ends in *, which is not a wildcard: see `kvctl token ls`")
     };
     valid_tokens(state, now_ms).filter(has_star).map(describe).collect()
+}
+
+fn quotas(state: &ClusterState, is_match: impl Fn(&Quota) -> bool) -> Vec<String> {
+    let matching = state.quotas.iter().filter(|(_, quota)| is_match(quota));
+
+    let describe = |prefix: &[u8], quota: &Quota| {
+        let effect = if quota.is_exceeded() { ", so writes are rejected" } else { "" };
+        let usage = describe_usage(prefix, quota);
+        format!("{usage}{effect}: delete keys, or raise the quota with `kvctl limit set`")
+    };
+    matching.map(|(prefix, quota)| describe(prefix, quota)).collect()
+}
+
+/// Names a prefix with its usage and its quota.
+#[must_use]
+pub fn describe_usage(prefix: &[u8], quota: &Quota) -> String {
+    let used = quota.usage.map_or_else(|| "an unknown part".to_owned(), |usage| bytes(usage.bytes));
+    format!(
+        "keys with prefix `{}` use {used} of their quota of {}",
+        printable(prefix),
+        bytes(quota.bytes_max)
+    )
 }
 
 fn backups(state: &ClusterState, now_ms: u64) -> Option<String> {

@@ -102,6 +102,7 @@ impl ClientError {
 fn describe(problem: &Problem) -> String {
     let code = match problem.code {
         ProblemCode::Unrecognised => problem.type_uri.as_str(),
+        _ if problem.is_quota_exceeded() => "quota-exceeded",
         code => code.as_str(),
     };
     let what = if problem.detail.is_empty() { &problem.title } else { &problem.detail };

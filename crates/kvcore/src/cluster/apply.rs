@@ -10,6 +10,7 @@ use super::idempotent::IdempotentCommand;
 use super::maintenance;
 use super::names;
 use super::plans;
+use super::quotas;
 use super::rate_limits;
 use super::recovery;
 use super::state::{ClusterState, Health, NodeRecord, Registration};
@@ -143,6 +144,12 @@ fn change_plans(
         ClusterCommand::SetRateLimit { prefix, limit } => {
             rate_limits::set(&mut state.rate_limits, prefix, limit)
         }
+        ClusterCommand::SetQuota { prefix, bytes_max } => {
+            quotas::set(&mut state.quotas, prefix, bytes_max)
+        }
+        ClusterCommand::RecordUsage(measured) => {
+            Ok(quotas::record_usage(&mut state.quotas, measured))
+        }
         ClusterCommand::SetUpAccess { id, token } => Ok(state.access_tokens.set_up(id, token)),
         ClusterCommand::CreateAccessToken { id, token } => state.access_tokens.create(id, token),
         ClusterCommand::RevokeAccessToken(id) => Ok(state.access_tokens.revoke(id)),
@@ -189,7 +196,7 @@ fn change_plans(
     }
 }
 
-/// Adopts the later ring of a lost history. Settings, rate limits and tokens keep their current
+/// Adopts the later ring of a lost history. Settings, limits and tokens keep their current
 /// values, so that a token revoked since the restore does not return.
 fn keep_later_ring(state: &mut ClusterState, lost: ClusterState) {
     let continues = lost.cluster == state.cluster && lost.recoveries == state.recoveries;
@@ -205,6 +212,7 @@ fn keep_later_ring(state: &mut ClusterState, lost: ClusterState) {
         overtaken_at: state.overtaken_at,
         settings: state.settings.clone(),
         rate_limits: std::mem::take(&mut state.rate_limits),
+        quotas: std::mem::take(&mut state.quotas),
         access_tokens: std::mem::take(&mut state.access_tokens),
         recent_outcomes: std::mem::take(&mut state.recent_outcomes),
         ..lost

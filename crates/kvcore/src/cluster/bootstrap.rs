@@ -151,6 +151,7 @@ pub fn bootstrap_state(bootstrap: &BootstrapSpec) -> Result<ClusterState, Bootst
         restrictions: placement::Restrictions::default(),
         vacancies: BTreeMap::new(),
         direct_plan: None,
+        quotas: BTreeMap::new(),
         weighting: placement::Weighting::default(),
     })
 }

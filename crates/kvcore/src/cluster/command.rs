@@ -13,6 +13,7 @@ use thiserror::Error;
 
 use super::access_tokens::{AccessToken, AccessTokenId};
 use super::idempotent::IdempotentCommand;
+use super::quotas::{Quota, Quotas};
 use super::rate_limits::RateLimit;
 use super::recovery::RecoveryProposal;
 use super::settings::SettingsChange;
@@ -170,6 +171,13 @@ pub enum ClusterCommand {
     },
     /// Removes an idle spare that is down from the directory. It may register again.
     Forget(NodeId),
+    /// Sets the storage quota of a key prefix, or removes it.
+    SetQuota {
+        prefix: Bytes,
+        bytes_max: Option<u64>,
+    },
+    /// Records the usage of these quotas.
+    RecordUsage(Quotas),
 }
 
 impl ClusterCommand {
@@ -210,6 +218,8 @@ impl ClusterCommand {
             | Self::RevokeAccessToken(_)
             | Self::Overtake
             | Self::Forget(_)
+            | Self::SetQuota { .. }
+            | Self::RecordUsage(_)
             | Self::KeepLaterRing(_) => {}
         }
     }
@@ -235,6 +245,7 @@ impl ClusterCommand {
             Self::StageMeasured { .. } => Level::POLICY_PLANS,
             Self::StageRestricted { .. } => Level::RESTRICTED_PLANS,
             Self::Forget(_) => Level::DIRECT_PLANS,
+            Self::SetQuota { .. } | Self::RecordUsage(_) => Level::STORAGE_QUOTAS,
             Self::Apply(proposal) if proposal.is_direct => Level::DIRECT_PLANS,
             Self::Apply(proposal) if proposal.may_lower_factor => Level::POLICY_PLANS,
             Self::Apply(proposal) if proposal.kind == PlanKind::Repair => {
@@ -441,6 +452,8 @@ pub enum ClusterRejection {
     /// Like [`ClusterRejection::AlreadyStaged`], for a change without a node.
     #[error("{subject} is already staged")]
     SubjectStaged { subject: Subject },
+    #[error("the maximum of {} quotas is reached: remove one first", Quota::COUNT_MAX)]
+    TooManyQuotas,
 }
 
 fn stopped(partitions: u32) -> String {

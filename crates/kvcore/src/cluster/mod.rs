@@ -19,6 +19,7 @@ mod majorities;
 mod names;
 mod node_state;
 mod plans;
+mod quotas;
 mod rate_limits;
 mod recovery;
 mod repairs;
@@ -44,6 +45,7 @@ pub use histories::{Divergence, RecoveryId, RecoveryInfo};
 pub use idempotent::{CommandId, IdempotentCommand, RecentOutcomes};
 pub use node_state::node_state;
 pub use plans::{has_only_evicted_nodes, rollback_proposal};
+pub use quotas::{Quota, QuotaUsage, Quotas};
 pub use rate_limits::{RateLimit, RateLimits};
 pub use recovery::{
     Continuation, Recovery, RecoveryOrigin, RecoveryProposal, Survivor, recover_cluster_state,

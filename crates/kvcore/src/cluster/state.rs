@@ -13,6 +13,7 @@ use thiserror::Error;
 
 use super::access_tokens::AccessTokens;
 use super::idempotent::RecentOutcomes;
+use super::quotas::Quotas;
 use super::rate_limits::RateLimits;
 use super::recovery::{Recovery, era};
 use super::settings::ClusterSettings;
@@ -145,6 +146,8 @@ pub struct ClusterState {
     /// The newest plan that bypassed the draft. If it is superseded, its changes are not staged.
     #[serde(with = "Since::<18>")]
     pub direct_plan: Option<PlanId>,
+    #[serde(with = "Since::<18>")]
+    pub quotas: Quotas,
 }
 
 /// The place that an evicted member had in the ring.

@@ -7,6 +7,7 @@ pub mod bootstrap;
 pub mod eviction;
 pub mod links;
 pub mod maintenance;
+pub mod quota_sampling;
 pub mod readiness;
 pub mod recovery;
 pub mod rejoin;

@@ -207,6 +207,17 @@ impl Command {
         stored.map(|key| (key, true)).chain(writes)
     }
 
+    /// Returns the keys to which the command can add data, each with about the most bytes that it adds.
+    pub fn additions(&self) -> impl Iterator<Item = (&Bytes, usize)> {
+        let plain = if let Self::Put { key, .. } = self { Some((key, self.size())) } else { None };
+
+        let restored = if let Self::Restore { records, .. } = self { &records[..] } else { &[] };
+        let restored = restored.iter().map(|record| (&record.key, record.size()));
+
+        let writes = self.writes().iter().filter(|write| write.can_add_data());
+        plain.into_iter().chain(restored).chain(writes.map(|write| (&write.key, write.size())))
+    }
+
     /// Returns the number of keys or rows that the command lists, and at least one.
     #[must_use]
     pub fn operations(&self) -> usize {

@@ -5,6 +5,8 @@
 //! window. A retry changes nothing and returns the stored result, even after a leader change.
 
 use bytes::Bytes;
+use placement::key_tag;
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::command::{Condition, Limits};
@@ -33,6 +35,35 @@ impl PartitionState {
     #[must_use]
     pub fn idempotency_usage(&self) -> f64 {
         self.idempotency_records as f64 / BATCHES_MAX as f64
+    }
+}
+
+/// Identifies the idempotency record that a request has stored, if an earlier attempt was executed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordLocation {
+    /// The key of a single write, or the tag of a batch or a transaction.
+    scope: Bytes,
+    key: IdempotencyKey,
+}
+
+impl RecordLocation {
+    /// Locates the record of a single write, also within a series.
+    #[must_use]
+    pub fn of_write(write: &Write) -> Option<Self> {
+        Some(Self { scope: write.key.clone(), key: write.idempotency_key.clone()? })
+    }
+
+    /// Locates the record of an atomic batch by its first key, or of a transaction by the lowest key in
+    /// its home.
+    #[must_use]
+    pub fn of_batch(key: &Bytes, idempotency_key: IdempotencyKey) -> Self {
+        Self { scope: key.slice_ref(key_tag(key).unwrap_or(key)), key: idempotency_key }
+    }
+
+    /// Returns the system rows that can hold the record.
+    pub fn rows(&self) -> impl Iterator<Item = Bytes> + use<> {
+        let (own, others) = possible_rows(&self.scope, &self.key);
+        std::iter::once(own).chain(others)
     }
 }
 

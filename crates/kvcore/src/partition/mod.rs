@@ -38,6 +38,7 @@ pub use digest::{
     Digest, DigestBuilder, PartitionDigest, PartitionDigestBuilder, RangeSums, SUB_RANGES, SubRange,
 };
 pub use events::{Change, EVENTS_MAX, EventAvailability, Events, KeyEvent};
+pub use idempotency::RecordLocation;
 pub(crate) use idempotency::fingerprint;
 pub use map::RecordMap;
 pub use outcome::{SingleOutcome, WriteOutcome};

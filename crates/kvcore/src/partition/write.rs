@@ -311,6 +311,16 @@ impl Write {
             && self.idempotency_key.is_none()
     }
 
+    /// Returns whether the write can create its key or enlarge its value.
+    #[must_use]
+    pub fn can_add_data(&self) -> bool {
+        match &self.action {
+            // An empty append to an existing key only gives it a new version.
+            Action::Append { value, .. } => !value.is_empty() || self.condition.holds(None),
+            _ => self.space_need() == SpaceNeed::ForValues,
+        }
+    }
+
     /// Returns whether this is an increment with a minimum or a maximum.
     #[must_use]
     pub fn is_bounded(&self) -> bool {

@@ -6,7 +6,7 @@ use placement::share_tag;
 
 use super::edits::edit;
 use super::workspace::Workspace;
-use super::{Guard, Scope, Stop, Transaction};
+use super::{Guard, QuotaCheck, Scope, Stop, Transaction};
 use crate::call::{Call, Combine, CopyOrRename, Eval};
 use crate::database::Database;
 use crate::hash::is_hash;
@@ -22,6 +22,7 @@ pub(super) struct Executor<'e, 'a> {
     pub rejected: &'e mut Vec<&'static str>,
     pub guard: &'e Guard<'e>,
     pub scope: Scope,
+    pub quotas: Option<&'e QuotaCheck<'a>>,
 }
 
 /// The errors that a script's commands have returned.
@@ -169,6 +170,18 @@ impl Executor<'_, '_> {
             self.require_tag(used.key)?;
         }
 
+        let Some(check_quota) = self.quotas else { return self.execute(call) };
+        let enlarged_keys = call.enlarged_keys();
+        let changes_before = self.workspace.change_count();
+        let reply = self.execute(call)?;
+
+        if self.workspace.change_count() > changes_before {
+            enlarged_keys.iter().try_for_each(|key| check_quota(key)).map_err(Stop::Rejected)?;
+        }
+        Ok(reply)
+    }
+
+    fn execute(&mut self, call: Call) -> Result<Reply, Stop> {
         match call {
             Call::Immediate(reply) => Ok(reply),
             Call::Key(operation) => self.operation(&operation),

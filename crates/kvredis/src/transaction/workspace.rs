@@ -70,6 +70,8 @@ pub(super) struct Workspace<'a> {
     has_expired: bool,
     /// The key that the running command has changed.
     changed: Option<ChangedKey>,
+    /// Increases with every change of a key.
+    change_count: u64,
     changes: Changes,
     ttls: Ttls,
 }
@@ -85,6 +87,7 @@ impl<'a> Workspace<'a> {
             loaded,
             has_expired: false,
             changed: None,
+            change_count: 0,
             changes: Changes::default(),
             ttls: Ttls::default(),
         }
@@ -157,6 +160,7 @@ impl<'a> Workspace<'a> {
                     writes.iter().any(|write| matches!(write.action, Action::Touch { .. }));
                 let is_put = matches!(write.action, Action::Put { .. });
                 self.changed = Some(ChangedKey { key: write.key.clone(), is_touched, is_put });
+                self.change_count += 1;
             }
         }
         self.check_pending()?;
@@ -165,6 +169,11 @@ impl<'a> Workspace<'a> {
 
     pub fn note_change(&mut self, key: &Bytes) {
         self.changed = Some(ChangedKey { key: key.clone(), is_touched: false, is_put: false });
+        self.change_count += 1;
+    }
+
+    pub fn change_count(&self) -> u64 {
+        self.change_count
     }
 
     /// Gives the writes of earlier transactions their own events, which a pipeline would otherwise

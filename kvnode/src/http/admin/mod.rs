@@ -16,6 +16,7 @@ pub(crate) mod maintenance;
 pub(crate) mod overview;
 pub(crate) mod plans;
 pub(crate) mod probes;
+pub(crate) mod quotas;
 pub(crate) mod rate_limits;
 pub(crate) mod recording;
 pub(crate) mod recovery;

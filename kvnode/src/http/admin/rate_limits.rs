@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::State;
+use bytes::Bytes;
 use kvapi::ProblemCode;
 use kvapi::rate_limits::{RATE_LIMITS_PATH, RateLimit, RateLimits};
 use kvcore::cluster::{self, ClusterCommand, ClusterState};
@@ -43,17 +44,8 @@ pub async fn set_rate_limit(
     Deadline(deadline): Deadline,
     Json(request): Json<RateLimit>,
 ) -> Result<Json<RateLimits>, ApiError> {
-    let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
     let RateLimit { prefix, prefix_b64, reads, writes } = request;
-    let prefix = decode_text_or_base64(prefix, prefix_b64, "prefix").map_err(malformed)?;
-    let prefix =
-        prefix.ok_or_else(|| malformed("`prefix` or `prefix_b64` is missing".to_owned()))?;
-    if prefix.len() > cluster::RateLimit::PREFIX_BYTES_MAX {
-        let longest = cluster::RateLimit::PREFIX_BYTES_MAX;
-        return Err(malformed(format!(
-            "the prefix of a rate limit must be at most {longest} bytes"
-        )));
-    }
+    let prefix = parse_prefix(prefix, prefix_b64, "rate limit")?;
     let limit = cluster::RateLimit { reads, writes };
     let command = ClusterCommand::SetRateLimit { prefix: prefix.clone(), limit };
     commands::submit(app.admin(), command, deadline).await.map_err(|error| app.rejection(error))?;
@@ -62,6 +54,25 @@ pub async fn set_rate_limit(
     commands::wait_until_visible(app.admin(), is_visible).await;
     let view = commands::newest_view(app.admin()).await.map_err(|error| app.rejection(error))?;
     Ok(Json(describe(&view.state, &caller)))
+}
+
+/// Parses the prefix of a `limit`, which is a rate limit or a quota.
+pub(super) fn parse_prefix(
+    text: Option<String>,
+    base64: Option<String>,
+    limit: &str,
+) -> Result<Bytes, ApiError> {
+    let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
+
+    let prefix = decode_text_or_base64(text, base64, "prefix").map_err(malformed)?;
+    let prefix =
+        prefix.ok_or_else(|| malformed("`prefix` or `prefix_b64` is missing".to_owned()))?;
+
+    let longest = cluster::RateLimit::PREFIX_BYTES_MAX;
+    if prefix.len() > longest {
+        return Err(malformed(format!("the prefix of a {limit} must be at most {longest} bytes")));
+    }
+    Ok(prefix)
 }
 
 fn describe(state: &ClusterState, caller: &Caller) -> RateLimits {

@@ -31,8 +31,8 @@ use super::problem::{method_not_allowed, no_such_path};
 use crate::frontend::auth::Permission;
 use crate::http::admin::{
     backup, balance, changes, cluster, compaction, cuts, diagnostics, du, events, hot_keys,
-    last_backup, maintenance, overview, plans, probes, rate_limits, recording, recovery, scrub,
-    tokens, ui,
+    last_backup, maintenance, overview, plans, probes, quotas, rate_limits, recording, recovery,
+    scrub, tokens, ui,
 };
 use crate::http::kv::{batch, keys, lock_queue, multiplex, ring, scan, txn, watch};
 use constraints::{constrain, constrain_bodies, describe_bounds};
@@ -119,6 +119,7 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(plans::check_rollback))
         .routes(routes!(plans::settings, plans::configure))
         .routes(routes!(rate_limits::rate_limits, rate_limits::set_rate_limit))
+        .routes(routes!(quotas::quotas, quotas::set_quota))
         .routes(routes!(tokens::tokens, tokens::create))
         .routes(routes!(tokens::revoke))
         .routes(routes!(recovery::preview, recovery::recover))

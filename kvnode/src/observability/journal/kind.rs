@@ -69,6 +69,9 @@ kinds! {
     ScrubStarted = "scrub-started",
     ScrubRepair = "scrub-repair",
     CompactionStarted = "compaction-started",
+    QuotaChanged = "quota-changed",
+    QuotaExceeded = "quota-exceeded",
+    QuotaCleared = "quota-cleared",
 }
 
 impl Kind {
@@ -119,6 +122,7 @@ impl Kind {
             }
             Command::Scrub { .. } => &[Self::ScrubStarted],
             Command::SetRateLimit { .. } => &[Self::RateLimitChanged],
+            Command::SetQuota { .. } => &[Self::QuotaChanged],
             Command::CreateAccessToken { .. } => &[Self::TokenCreated],
             Command::RevokeAccessToken(_) => &[Self::TokenRevoked],
             Command::RecordBackup { .. } => &[Self::BackupCompleted],
@@ -132,6 +136,7 @@ impl Kind {
             | Command::ChooseGroup0 { .. }
             | Command::SetUpAccess { .. }
             | Command::Overtake
+            | Command::RecordUsage(_)
             | Command::KeepLaterRing(_)
             | Command::Idempotent(_) => &[],
         }

@@ -106,8 +106,12 @@ impl Journal {
         let accepted: Vec<CommandId> = new.recent_outcomes.accepted_after(after).collect();
         let name = |node| Some(old?.nodes.get(&node)?.registration.name.as_str());
         // If concurrent commands have changed several settings, no name is better than a wrong one.
-        let is_setting =
-            |it: &Line| matches!(it.kind, Some(Kind::SettingsChanged | Kind::RateLimitChanged));
+        let is_setting = |it: &Line| {
+            matches!(
+                it.kind,
+                Some(Kind::SettingsChanged | Kind::RateLimitChanged | Kind::QuotaChanged)
+            )
+        };
         let are_settings_ambiguous =
             accepted.len() > 1 && lines.iter().filter(|it| is_setting(it)).count() > 1;
         for mut line in lines {

@@ -54,6 +54,7 @@ const COUNTERS: &[(&str, &str)] = &[
     ),
     ("ringkv_peer_messages_refused_total", "Invalid peer messages rejected."),
     ("ringkv_peer_received_bytes_total", "Bytes of frames received from peers."),
+    ("ringkv_quota_rejections_total", "Requests rejected by a storage quota."),
     ("ringkv_rate_limited_total", "Requests rejected by a rate limit."),
     ("ringkv_read_lock_waits_total", "Times that a read waited for the lock of a transaction."),
     ("ringkv_reads_from_disk_total", "Reads that missed the block cache."),

@@ -79,9 +79,12 @@ impl LocalStore {
             let extra_bytes_max = allowance.read_bytes;
             let transaction = Arc::clone(&transaction);
             let source = source.clone();
+            let quotas = self.quotas.clone();
             let run = move || {
                 let mut source = |key: &Bytes| source.read_blocking(key);
-                let mut round = Round::new(context, &mut source).with_scope(scope);
+                let mut round = Round::new(context, &mut source)
+                    .with_scope(scope)
+                    .with_quotas(quotas.for_round());
                 let needs_more_memory = Cell::new(false);
                 let guard = |extra_bytes| {
                     needs_more_memory.set(extra_bytes > extra_bytes_max);

@@ -1,9 +1,11 @@
 //! Logs what operators have changed in the cluster state, apart from plans.
 
 use kvadmin::status::millis;
+use kvadmin::status::warnings::describe_usage;
 use kvadmin::status::words::{all_of, count};
 use kvapi::moment::utc;
-use kvcore::cluster::{ClusterSettings, ClusterState, RateLimits};
+use kvapi::words::{bytes, printable};
+use kvcore::cluster::{ClusterSettings, ClusterState, Quota, Quotas, RateLimits};
 use kvredis::Database;
 
 use crate::observability::journal::{Kind, Line};
@@ -11,6 +13,7 @@ use crate::observability::journal::{Kind, Line};
 pub(super) fn changes(old: &ClusterState, new: &ClusterState) -> Vec<Line> {
     let mut lines = settings(&old.settings, &new.settings);
     rate_limits(&old.rate_limits, &new.rate_limits, &mut lines);
+    quotas(&old.quotas, &new.quotas, &mut lines);
     maintenance(old, new, &mut lines);
     tokens(old, new, &mut lines);
 
@@ -110,6 +113,31 @@ fn settings(old: &ClusterSettings, new: &ClusterSettings) -> Vec<Line> {
         })
         .collect()
 }
+
+fn quotas(old: &Quotas, new: &Quotas, lines: &mut Vec<Line>) {
+    for prefix in old.keys().chain(new.keys().filter(|prefix| !old.contains_key(*prefix))) {
+        let before = old.get(prefix);
+        let after = new.get(prefix);
+        let name = printable(prefix);
+
+        let bytes_max = after.map(|quota| quota.bytes_max);
+        if before.map(|quota| quota.bytes_max) != bytes_max {
+            let size = bytes_max.map_or_else(|| "unlimited".to_owned(), bytes);
+            let line = Line::info(format!("quota for prefix `{name}` changed: {size}"));
+            lines.push(line.event(Kind::QuotaChanged).with_subject(format!("{name} {size}")));
+        }
+
+        let Some(quota) = after else { continue };
+        let (kind, effect) = match (before.is_some_and(Quota::is_exceeded), quota.is_exceeded()) {
+            (false, true) => (Kind::QuotaExceeded, "writes are rejected"),
+            (true, false) => (Kind::QuotaCleared, "writes are accepted again"),
+            (false, false) | (true, true) => continue,
+        };
+        let line = Line::info(format!("{effect}: {}", describe_usage(prefix, quota)));
+        lines.push(line.event(kind).with_subject(name));
+    }
+}
+
 fn rate_limits(old: &RateLimits, new: &RateLimits, lines: &mut Vec<Line>) {
     let number = |number: Option<u64>| number.map_or("unlimited".to_owned(), |it| it.to_string());
     for prefix in old.keys().chain(new.keys().filter(|prefix| !old.contains_key(*prefix))) {

@@ -16,6 +16,7 @@ from ..errors import (
     AccessError,
     ConditionFailedError,
     OutcomeUnknownError,
+    QuotaExceededError,
     RefusedError,
     RingkvError,
     UnavailableError,
@@ -103,6 +104,8 @@ def refusal(problem: Problem) -> RingkvError:
         return ConditionFailedError(message, version=problem.version, operation=problem.operation)
     if code in ("unauthenticated", "forbidden"):
         return AccessError(f"{detail}; `kvctl token ls` lists each token's permissions", code=code)
+    if problem.is_quota_exceeded:
+        return QuotaExceededError(f"{detail}; delete keys, or raise the quota", code=code)
     if problem.outcome == "unknown" or problem.retry == "safe":
         hint = f"; see `{problem.hint}`" if problem.hint else ""
         return UnavailableError(

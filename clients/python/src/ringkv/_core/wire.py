@@ -95,6 +95,7 @@ class Problem:
     token: str | None = None
     partition: int | None = None
     rolled_back: bool = False
+    is_quota_exceeded: bool = False
 
     @classmethod
     def of(cls, document: Mapping[str, Any], retry_after: float = 0.0) -> Problem:
@@ -113,6 +114,7 @@ class Problem:
             token=document.get("token"),
             partition=document.get("partition"),
             rolled_back=document.get("rolled_back", False),
+            is_quota_exceeded=document.get("type") == "urn:ringkv:problem:quota-exceeded",
         )
 
     @classmethod

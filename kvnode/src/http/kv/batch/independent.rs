@@ -236,7 +236,14 @@ impl PartRun<'_> {
 
             let mut problems = results.iter().filter_map(|result| result.problem.as_ref());
             if let Some(unresolved) = problems.find(|problem| is_for_now(problem.status)) {
-                operations.drain(..).for_each(|later| self.finish(later, skipped(unresolved.code)));
+                // A write beyond a quota is not in flight, so it cannot overtake a read.
+                let may_run = |later: &Operation| {
+                    unresolved.is_quota_exceeded() && later.write.action == Action::Read
+                };
+                let (reads, others): (VecDeque<_>, _) = operations.drain(..).partition(may_run);
+
+                operations = reads;
+                others.into_iter().for_each(|later| self.finish(later, skipped(unresolved)));
             }
 
             run.into_iter().zip(results).for_each(|(write, result)| self.finish(write, result));
@@ -246,11 +253,11 @@ impl PartRun<'_> {
     /// Collects the writes to a key that can share a command with `first`.
     fn collect_run(&self, first: Operation, rest: &mut VecDeque<Operation>) -> Vec<Operation> {
         let mut bytes = first.write.size();
+        let may_share = self.batch.level >= Level::WRITE_SERIES
+            && !self.batch.calls.app.service().is_over_quota(&first.write.key);
         let mut run = vec![first];
 
-        while self.batch.level >= Level::WRITE_SERIES
-            && let Some(next) = rest.pop_front()
-        {
+        while may_share && let Some(next) = rest.pop_front() {
             let is_read = next.write.action == Action::Read;
             if is_read && self.batch.calls.is_response_full() {
                 // The read fails in any case, so it need not separate the writes.
@@ -296,6 +303,7 @@ fn may_concern_one_key(error: &RequestError) -> bool {
             | RequestError::ValueTooLarge { .. }
             | RequestError::ContentTypeTooLong { .. }
             | RequestError::RateLimited(_)
+            | RequestError::QuotaExceeded(_)
             // Deletes need less free space than puts.
             | RequestError::DiskFull
     )
@@ -330,8 +338,14 @@ fn result_of(outcome: WriteOutcome) -> OpResult {
 /// Returns the result for an operation that is skipped because an earlier operation on its key may
 /// still take effect, now or when the batch is retried. Executing the later operation could reorder
 /// the two.
-fn skipped(earlier: ProblemCode) -> OpResult {
-    let code = match earlier {
+fn skipped(earlier: &Problem) -> OpResult {
+    if earlier.is_quota_exceeded() {
+        let detail =
+            format!("not executed after an earlier operation on this key: {}", earlier.detail);
+        return failure(Problem { detail, ..earlier.clone() });
+    }
+
+    let code = match earlier.code {
         ProblemCode::OutcomeUnknown => ProblemCode::NoLeader,
         code => code,
     };

@@ -54,6 +54,8 @@ pub(super) fn constrain_bodies(api: &mut Value) {
     let permission = any(prefixes.into_iter().chain(["metrics", "view", "admin"].map(enabled)));
     constrain(&mut schemas["CreateToken"], "object", required("scopes", permission));
 
+    constrain(&mut schemas["QuotaRequest"], "object", either("prefix", "prefix_b64"));
+
     // Only in the request: a response omits a prefix that the caller may not read.
     let body = &mut api["paths"][RATE_LIMITS_PATH]["post"]["requestBody"]["content"];
     constrain(&mut body["application/json"]["schema"], "object", either("prefix", "prefix_b64"));

@@ -1,0 +1,58 @@
+//! What the storage quotas need from a partition's leader.
+
+use std::time::Instant;
+
+use kvcore::Rejection;
+use kvcore::partition::RecordLocation;
+use kvcore::partition::system::IdempotencyRecord;
+use kvcore::transaction::serve;
+use placement::PartitionId;
+
+use super::store::LocalStore;
+use crate::rpc::diagnostics::QuotaWrites;
+use crate::runtime::clock;
+
+impl LocalStore {
+    pub(crate) fn quota_writes(&self) -> QuotaWrites {
+        let groups = self.groups.load();
+        let is_led = |partition: &PartitionId| {
+            groups.of_partition(*partition).is_some_and(|it| it.is_leader)
+        };
+
+        let partitions =
+            self.view.load().into_iter().flat_map(|view| view.ring.partition_bits().partitions());
+        QuotaWrites { written: self.quotas.written(), led: partitions.filter(is_led).collect() }
+    }
+
+    /// Performs a linearizable read of whether an idempotency record exists.
+    pub(crate) async fn has_idempotency_record(
+        &self,
+        partition: PartitionId,
+        location: &RecordLocation,
+        deadline: Instant,
+    ) -> Result<bool, Rejection> {
+        if serve::read_index_under_lease(self, partition).is_none() {
+            serve::read_index(self, partition, deadline).await?;
+        }
+        let replica = self.replica(partition).ok_or(Rejection::NotNow)?;
+        let generation = replica.gate.generation();
+        let clock_ms = replica.gate.clock_ms(clock::now());
+
+        for row in location.rows() {
+            let Some(value) = self.read_row(partition, generation.system(), &row).await? else {
+                continue;
+            };
+            let record = IdempotencyRecord::decode(&value)
+                .map_err(|error| Rejection::Storage { reason: error.to_string() })?;
+            if record.until_ms > clock_ms {
+                return Ok(true);
+            }
+        }
+
+        if self.is_current(partition, &replica, generation) {
+            Ok(false)
+        } else {
+            Err(Rejection::NotNow)
+        }
+    }
+}
