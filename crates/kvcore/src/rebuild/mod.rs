@@ -126,12 +126,13 @@ pub fn choose_basis(
     configuration: &Configuration,
 ) -> Option<Basis> {
     let healthy = || others.iter().filter(|other| other.data == DataState::Healthy);
-    let is_voter = |other: &ReplicaState| configuration.is_voter(other.source.member.replica);
-    if healthy().any(|other| is_voter(other) && other.last >= own.applied) {
+    let can_lead =
+        |other: &ReplicaState| configuration.is_staying_voter(other.source.member.replica);
+    if healthy().any(|other| can_lead(other) && other.last >= own.applied) {
         return None;
     }
 
-    // A learner cannot lead, so it sends no snapshot.
+    // Leadership never passes to a learner or an outgoing voter, so it sends no snapshot.
     let is_ahead =
         |other: &&ReplicaState| (own.applied.next()..=committed).contains(&other.applied);
     if let Some(&ReplicaState { source, applied, state, .. }) = healthy().find(is_ahead) {

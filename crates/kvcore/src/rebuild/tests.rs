@@ -83,6 +83,24 @@ fn a_replica_waits_for_a_healthy_voter_and_otherwise_uses_the_replicas_that_are_
 }
 
 #[test]
+fn a_replica_does_not_wait_for_an_outgoing_voter() {
+    let joint = Configuration {
+        voters: [1, 2, 4].map(ReplicaId).into(),
+        voters_outgoing: [1, 2, 3].map(ReplicaId).into(),
+        learners: Vec::new(),
+        ..configuration()
+    };
+    let own = state(1, DataState::Damaged, 20);
+    let choose = |healthy: u64| {
+        let basis = choose_basis(&own, INDEX, &[state(healthy, DataState::Healthy, 20)], &joint);
+        basis.map(|basis| basis.sources)
+    };
+
+    assert_eq!(choose(3), Some(vec![source(3)]));
+    assert_eq!(choose(4), None);
+}
+
+#[test]
 fn rows_from_before_and_after_a_discard_never_mix() {
     let after_discard = |replica: ReplicaState| {
         let state = Recount::new(replica.state, |_, _| false).finish();

@@ -1,6 +1,7 @@
 //! I25: replicas that are all damaged lose no row of which one of them has a readable copy.
 
 use bytes::Bytes;
+use kvcore::faults::Hold;
 use kvcore::partition::Condition;
 use kvcore::rebuild::{RowKey, RowRange};
 use kvcore::{Event, Level, Reply};
@@ -146,6 +147,39 @@ fn an_old_owner_in_its_grace_period_supplies_a_row_that_no_voter_can_read() {
         cluster.wait_within(30 * SECONDS, "healthy replicas", is_healed);
         let expected = Bytes::from(if is_written { "new" } else { "old" });
         assert_eq!(value(&cluster, voters[0], "b"), Some(expected));
+        cluster.end_grace(plan);
+        cluster.heal_and_check();
+    }
+}
+
+#[test]
+fn an_outgoing_voter_supplies_a_row_that_no_incoming_voter_can_read() {
+    for is_written in [false, true] {
+        let mut cluster = with_keys(1);
+        let outgoing = cluster.followers()[0];
+        cluster.hold(Some(Hold::Joint));
+        let plan = cluster.plan(&[cluster.replace(outgoing, 3)]);
+        let is_joint = |world: &World, node| {
+            world.summary(node, group()).is_some_and(|it| it.configuration.is_joint())
+        };
+        cluster.wait_within(10 * SECONDS, "a joint configuration", |world| {
+            (0..4).all(|node| is_joint(world, node))
+        });
+
+        let incoming: Vec<usize> = (0..4).filter(|node| *node != outgoing).collect();
+        incoming.iter().for_each(|voter| damage(&mut cluster, *voter, "b"));
+        if is_written {
+            cluster.write_if(cluster.leader(), "b", "new", Condition::Present);
+        } else {
+            incoming.iter().for_each(|voter| notice(&mut cluster, *voter));
+        }
+
+        cluster.wait_within(30 * SECONDS, "healthy replicas", is_healed);
+        let expected = Bytes::from(if is_written { "new" } else { "old" });
+        assert_eq!(value(&cluster, incoming[0], "b"), Some(expected));
+
+        cluster.hold(None);
+        cluster.await_step(Step::Serving);
         cluster.end_grace(plan);
         cluster.heal_and_check();
     }
