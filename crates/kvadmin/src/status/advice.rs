@@ -16,7 +16,9 @@ use placement::{Change, NodeId, NodeName, NodeState, Redundancy};
 
 use super::health_summary::{has_full_disk, is_displaced, is_down};
 use super::plans::{grace_ends_at, name_of, unfinished, with_names};
-use super::preconditions::{can_cancel, can_remove, can_roll_back, can_undo_join, must_join_again};
+use super::preconditions::{
+    can_cancel, can_remove, can_roll_back, can_undo_join, must_join_again, removal_shortage,
+};
 use super::sizes::Shortage;
 use super::words::{all_of, sorted};
 use super::{in_maintenance, read_only_partitions};
@@ -226,13 +228,19 @@ fn restart(
     // A replacement would cancel the drain and keep a node that the operator wants to remove.
     let is_draining =
         |node: NodeId| moving.is_some_and(|it| it.changes.contains(&Change::Drain(node)));
-    let remove = |name| format!("{clear}`kvctl remove {name} --now`");
+    let remove = |node, name| match removal_shortage(view, reports, node) {
+        None => format!("{clear}`kvctl remove {name} --now`"),
+        Some(shortage) => {
+            let advice = disk_space_advice(view, shortage);
+            format!("{advice} {clear}`kvctl remove {name} --now {IGNORE_DISK_SPACE}`")
+        }
+    };
 
     // Spares hold no data, so they can wait.
     let can_wait = down.iter().all(|node| node.state == NodeState::Spare);
     if let Some(NodeStatus { id, name, .. }) = with_successor.first().filter(|_| can_wait) {
         if is_draining(*id) {
-            return Some(format!("{name} lost its data while draining: {}", remove(name)));
+            return Some(format!("{name} lost its data while draining: {}", remove(*id, name)));
         }
         let mut shortages = Shortage::of_replacing(view, reports, *id).into_iter();
         if let Some(shortage) = shortages.find(|it| Some(it.node) == view.state.successor(*id)) {
@@ -281,7 +289,10 @@ fn restart(
         }
         _ if !availability.is_full || down.len() > 1 => start,
         NodeStage::Member if is_draining(first.id) => {
-            format!("{start}, so that its drain can finish; if its disk is lost, {}", remove(name))
+            format!(
+                "{start}, so that its drain can finish; if its disk is lost, {}",
+                remove(first.id, name)
+            )
         }
         NodeStage::Member if is_displaced && has_evicted_namesake(view, name) => format!(
             "the node at {name}'s address has another data directory: if it is new, run `kvctl \

@@ -3,9 +3,12 @@
 use std::collections::BTreeSet;
 
 use kvcore::cluster::rollback_proposal;
+use kvcore::report::Reports;
 use migration::{Move, Phase, Plan, PlanKind, Step};
 use placement::{Change, NodeId, NodeName};
 
+use super::draft::{Basis, DiskRule, DraftRejection, prepare_with};
+use super::sizes::Shortage;
 use crate::view::View;
 
 /// Whether `migrate cancel` would end a plan. An automatic repair would just start again.
@@ -46,6 +49,27 @@ pub fn can_remove(view: &View, node: NodeId) -> bool {
         None => !state.plans.iter().any(|it| it.is_moving() && it.topology.get(node).is_some()),
     };
     may_leave && state.nodes.contains_key(&node) && state.is_down(node) && state.draft.is_empty()
+}
+
+/// Returns the shortage for which `remove` would be rejected, if nothing else is staged.
+///
+/// Planning is slow on a large ring, so it is skipped if each member has space for all of the node's data.
+pub fn removal_shortage(view: &View, reports: &Reports, node: NodeId) -> Option<Shortage> {
+    let is_member = |shortage: &Shortage| view.state.ring.topology().get(shortage.node).is_some();
+    if !Shortage::of_replacing(view, reports, node).iter().any(is_member) {
+        return None;
+    }
+
+    match prepare_with(
+        view,
+        &[Change::Remove(node)],
+        reports.clone(),
+        DiskRule::Enforce,
+        Basis::Fresh,
+    ) {
+        Err(DraftRejection::DiskSpace(shortage)) => Some(shortage),
+        Ok(_) | Err(_) => None,
+    }
 }
 
 /// Whether `replace NAME --now` would replace a dead member with a new node of the same name.

@@ -15,15 +15,18 @@ use kvcore::cluster::{
     self, ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, Health, PlanProposal,
     Registration, SettingsChange, rollback_proposal,
 };
+use kvcore::faults::Hold;
 use kvcore::message::FreeSpace;
 use kvcore::report::Reports;
 use kvcore::{Event, GroupId, Level, Revision};
+use migration::Step;
 use placement::{Change, NodeId, NodeName};
 
 use super::seeds::{run_all, seeds};
 use super::test_cluster::{FOREVER, TestCluster};
 use crate::simulation::node::EPOCH_MS;
 use crate::simulation::profile::{MILLIS, SECONDS};
+use crate::simulation::sizes::RESERVE_BYTES;
 use crate::simulation::{Outcome, Setup, Violation, World};
 
 /// A copy of the cluster state, on which commands are executed as `kvctl` and a node would execute
@@ -322,4 +325,25 @@ fn no_drain_is_advised_if_a_repair_leaves_too_few_nodes() {
         hint_for_removing_n0(&cluster),
         "choose or start a spare, then `kvctl replace n0 NEW`"
     );
+}
+
+#[test]
+fn advice_to_remove_a_draining_node_names_the_disk_that_is_too_small() {
+    let setup =
+        Setup { initial_nodes: 4, partition_bits: 3, level: Level::NEWEST, ..Setup::scripted(1) };
+    let mut cluster = TestCluster::with(setup);
+    for node in 0..3 {
+        cluster.world.nodes[node].disk_bytes = RESERVE_BYTES;
+    }
+
+    cluster.hold(Some(Hold::At(Step::Copying)));
+    cluster.plan(&[Change::Drain(cluster.id(3))]);
+    cluster.world.kill(3, FOREVER / 2);
+
+    let next_step = |world: &World| Trial::of(world)?.next_step();
+    cluster.wait_until("advice for the drain", |world| {
+        next_step(world).is_some_and(|step| step.contains("its drain can finish"))
+    });
+    assert_eq!(check_advice(&cluster.world), Ok(()));
+    assert!(next_step(&cluster.world).unwrap().contains("give it more disk space"));
 }

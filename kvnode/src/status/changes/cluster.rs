@@ -326,7 +326,7 @@ fn blockers(view: &View, plan: &Plan) -> BTreeMap<(Option<NodeId>, &'static str)
         let blocker = causes.entry(cause(reason)).or_default();
         blocker.count += 1;
         if blocker.count == 1 {
-            let explained = why_move(view, plan, mv);
+            let explained = why_move(view, plan, mv, &Default::default());
             blocker.reason = explained.reason;
             let command = explained.command.map(|command| format!(" ({command})"));
             blocker.advice = command.unwrap_or_default();

@@ -1,5 +1,7 @@
 //! Explains what a plan and its moves are waiting for, and which command advances them.
 
+use std::collections::BTreeSet;
+
 use kvapi::plans::{Cause, MoveStage, PlanWhy, Why, WhyAnswer};
 use kvcore::report::{NodeReport, Reports};
 use migration::{Move, Obstacle, Phase, Plan, PlanId, Remedy, Signals, Stage, Step};
@@ -9,6 +11,7 @@ use super::names::{name_of, with_names};
 use super::{grace_ends_at, move_record, phase, stage};
 use crate::status::preconditions::{
     can_cancel, can_remove, can_replace, can_roll_back, can_undo_join, must_join_again,
+    removal_shortage,
 };
 use crate::status::words::all_of;
 use crate::status::{outpaced, stalls};
@@ -25,11 +28,12 @@ pub fn why_partition(
     plan: Option<PlanId>,
     reports: &Reports,
 ) -> WhyAnswer {
+    let unremovable = unremovable_voters(view, reports);
     let mut moves = Vec::new();
     let plans = view.state.plans.iter().rev();
     for plan in plans.filter(|it| plan.is_none_or(|id| it.id == id)) {
         for (id, it) in plan.numbered().filter(|(_, it)| it.partition == partition) {
-            let explanation = explain(view, plan, it, reports);
+            let explanation = explain(view, plan, it, reports, &unremovable);
             moves.push(Why {
                 plan: plan.id.get(),
                 record: move_record(view, plan, id, it),
@@ -43,9 +47,10 @@ pub fn why_partition(
 
 /// The response to `GET /v1/admin/migrations/why`: what the plan and its moves are waiting for.
 pub fn why_plan(view: &View, plan: &Plan, reports: &Reports) -> WhyAnswer {
+    let unremovable = unremovable_voters(view, reports);
     let mut causes: Vec<Cause> = Vec::new();
     for mv in plan.moves.iter().filter(|mv| !mv.stage.is_ended()) {
-        let explanation = explain(view, plan, mv, reports);
+        let explanation = explain(view, plan, mv, reports, &unremovable);
         let stage = stage(&mv.stage);
 
         let known = causes
@@ -77,7 +82,27 @@ pub fn why_plan(view: &View, plan: &Plan, reports: &Reports) -> WhyAnswer {
     WhyAnswer { causes, plan: Some(plan), ..WhyAnswer::default() }
 }
 
-fn explain(view: &View, plan: &Plan, it: &Move, reports: &Reports) -> migration::Explanation {
+/// Returns the dead voters that block moves, and whose replicas would not fit on the other nodes.
+fn unremovable_voters(view: &View, reports: &Reports) -> BTreeSet<NodeId> {
+    let dead_voter = |mv: &Move| match mv.stage {
+        Stage::Blocked { reason: Obstacle::VoterDown(node), at: _ } => Some(node),
+        _ => None,
+    };
+    let moves = view.state.plans.iter().flat_map(|plan| &plan.moves);
+
+    let mut voters: BTreeSet<NodeId> = moves.filter_map(dead_voter).collect();
+    voters
+        .retain(|node| can_remove(view, *node) && removal_shortage(view, reports, *node).is_some());
+    voters
+}
+
+fn explain(
+    view: &View,
+    plan: &Plan,
+    it: &Move,
+    reports: &Reports,
+    unremovable: &BTreeSet<NodeId>,
+) -> migration::Explanation {
     let needed = match &it.stage {
         Stage::Blocked {
             reason:
@@ -96,7 +121,7 @@ fn explain(view: &View, plan: &Plan, it: &Move, reports: &Reports) -> migration:
     set_aside(view, it, reports)
         .or_else(|| outpaced::explain(view, plan, it, reports))
         .or_else(|| stalls::explain(view, it, reports))
-        .unwrap_or_else(|| why_move(view, plan, it))
+        .unwrap_or_else(|| why_move(view, plan, it, unremovable))
 }
 
 /// Verification and the swap wait for every owner that stays, and a replica that is set aside never
@@ -119,8 +144,13 @@ fn set_aside(view: &View, mv: &Move, reports: &Reports) -> Option<migration::Exp
 }
 
 /// Explains from the cluster state what a move is waiting for. Suggests only commands that would be
-/// accepted.
-pub fn why_move(view: &View, plan: &Plan, mv: &Move) -> migration::Explanation {
+/// accepted, and no removal of the `unremovable` nodes.
+pub fn why_move(
+    view: &View,
+    plan: &Plan,
+    mv: &Move,
+    unremovable: &BTreeSet<NodeId>,
+) -> migration::Explanation {
     let target = mv.gain.filter(|_| !mv.stage.is_ended());
     if let Some(name) = target.and_then(|gain| must_join_again(view, gain.node)) {
         return migration::Explanation {
@@ -153,7 +183,11 @@ pub fn why_move(view: &View, plan: &Plan, mv: &Move) -> migration::Explanation {
     let is_possible = |way| match way {
         Remedy::Cancel => can_cancel(plan),
         Remedy::Rollback => can_roll_back(view, plan),
-        Remedy::Remove(node) => can_remove(view, node) && !view.state.maintenance.contains(&node),
+        Remedy::Remove(node) => {
+            can_remove(view, node)
+                && !view.state.maintenance.contains(&node)
+                && !unremovable.contains(&node)
+        }
     };
     let rate = view.state.settings.transfer_rate(&plan.changes);
 
