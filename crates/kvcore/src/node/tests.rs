@@ -10,6 +10,7 @@ mod lock_queue;
 mod lost_majority;
 mod prefetch;
 mod reads;
+mod rival_leaders;
 mod truncation;
 mod work_limit;
 

@@ -1,5 +1,5 @@
-//! Detects diverged logs. A replica follows a leader only after it has compared their logs, once
-//! per term and process.
+//! Detects diverged logs. A replica follows a leader only after it has compared their logs. The
+//! comparison is repeated if another leader changes the log in between.
 //!
 //! A new leader sends its [`LogSummary`] ahead of its first entry, so the comparison does not slow
 //! down elections. A replica that lacks the summary drops the leader's messages and requests it.
@@ -35,7 +35,9 @@ const DISPUTE_DURATION: Duration = Duration::from_secs(10);
 /// The results of comparing this replica's log with the logs of its leaders.
 #[derive(Debug, Default)]
 pub(crate) struct LogMatcher {
-    matched: Vec<(Member, Term)>,
+    matched: Vec<Match>,
+    /// The leader and term whose messages were last accepted.
+    followed: Option<(Member, Term)>,
     /// The leaders whose logs contradict this log, and when that was last detected.
     disputed: BTreeMap<ReplicaId, Time>,
     /// The recipient and time of the last request for a log summary.
@@ -44,12 +46,49 @@ pub(crate) struct LogMatcher {
     marked_term: Term,
 }
 
+/// A leader whose log did not contradict this log.
+#[derive(Debug)]
+struct Match {
+    leader: Member,
+    term: Term,
+    /// The state of this log at the comparison.
+    compared: LogState,
+}
+
+/// The properties of a log whose change can make it contradict a leader's.
+#[derive(Debug, PartialEq, Eq)]
+struct LogState {
+    commit: LogIndex,
+    last_term: Term,
+}
+
+impl LogState {
+    fn of(raft: &RaftGroup) -> Self {
+        Self { commit: raft.committed(), last_term: Term(raft.raw.raft.raft_log.last_term()) }
+    }
+}
+
 impl LogMatcher {
-    fn note_match(&mut self, leader: Member, term: Term) {
+    fn note_match(&mut self, raft: &RaftGroup, leader: Member, term: Term) {
+        self.matched.retain(|it| (it.leader, it.term) != (leader, term));
         if self.matched.len() == MATCHED_MAX {
             self.matched.remove(0);
         }
-        self.matched.push((leader, term));
+        self.matched.push(Match { leader, term, compared: LogState::of(raft) });
+    }
+
+    /// Returns whether a comparison is still valid. After a restore or with cloned disks, a rival
+    /// leader can change this log before the compared leader's first message arrives. Raft itself
+    /// ignores the leaders of earlier terms.
+    fn is_valid(&self, raft: &RaftGroup, matched: &Match) -> bool {
+        self.followed == Some((matched.leader, matched.term))
+            || matched.term < raft.term()
+            || matched.compared == LogState::of(raft)
+    }
+
+    fn has_match(&self, raft: &RaftGroup, leader: Member, term: Term) -> bool {
+        let mut matched = self.matched.iter();
+        matched.any(|it| (it.leader, it.term) == (leader, term) && self.is_valid(raft, it))
     }
 
     /// Returns whether a leader may overwrite or destroy this log without a comparison.
@@ -60,7 +99,8 @@ impl LogMatcher {
 
     /// Returns whether this log is known not to contradict the log of a leader on `node`.
     pub fn agrees_with<R>(&self, raft: &RaftGroup, node: NodeId, turn: &Turn<'_, R>) -> bool {
-        Self::is_exempt(raft, turn) || self.matched.iter().any(|(leader, _)| leader.node == node)
+        Self::is_exempt(raft, turn)
+            || self.matched.iter().any(|it| it.leader.node == node && self.is_valid(raft, it))
     }
 
     /// Returns whether a leader's log recently contradicted this log without either replica being
@@ -98,24 +138,38 @@ impl LogMatcher {
             MessageType::MsgAppend
             | MessageType::MsgHeartbeat
             | MessageType::MsgSnapshot
-            | MessageType::MsgTimeoutNow
-                if !self.matched.contains(&(leader, term)) =>
-            {
-                if Self::is_exempt(raft, turn) {
-                    self.note_match(leader, term);
-                    return true;
-                }
-
-                let is_recent = |(of, at)| of == sender && turn.now.since(at) < turn.settings.tick;
-                if !self.last_request.is_some_and(is_recent) {
-                    self.last_request = Some((sender, turn.now));
-                    let message =
-                        PeerMessage::LogSummaryRequest { group: raft.group, from: raft.id };
-                    turn.effects.push(Effect::Send { to: from, message });
-                }
-                false
-            }
+            | MessageType::MsgTimeoutNow => self.admits_leader(raft, leader, term, turn),
             _ => true,
+        }
+    }
+
+    fn admits_leader<R>(
+        &mut self,
+        raft: &RaftGroup,
+        leader: Member,
+        term: Term,
+        turn: &mut Turn<'_, R>,
+    ) -> bool {
+        if !self.has_match(raft, leader, term) {
+            if !Self::is_exempt(raft, turn) {
+                self.request_log_summary(raft, leader, turn);
+                return false;
+            }
+            self.note_match(raft, leader, term);
+        }
+
+        if term >= raft.term() {
+            self.followed = Some((leader, term));
+        }
+        true
+    }
+
+    fn request_log_summary<R>(&mut self, raft: &RaftGroup, leader: Member, turn: &mut Turn<'_, R>) {
+        let is_recent = |(of, at)| of == leader.replica && turn.now.since(at) < turn.settings.tick;
+        if !self.last_request.is_some_and(is_recent) {
+            self.last_request = Some((leader.replica, turn.now));
+            let message = PeerMessage::LogSummaryRequest { group: raft.group, from: raft.id };
+            turn.effects.push(Effect::Send { to: leader.node, message });
         }
     }
 
@@ -188,7 +242,7 @@ impl LogMatcher {
         leader_summary: &LogSummary,
         turn: &Turn<'_, R>,
     ) -> bool {
-        let is_known = self.matched.contains(&(leader, leader_summary.term));
+        let is_known = self.has_match(raft, leader, leader_summary.term);
         // While a snapshot waits to be installed, the local summary still describes the log that it
         // replaces.
         if is_known || raft.is_set_aside() || raft.raw.raft.snap().is_some() {
@@ -196,10 +250,12 @@ impl LogMatcher {
         }
 
         if turn.faults.logs_not_compared() || !log_summary(raft).contradicts(leader_summary) {
-            self.note_match(leader, leader_summary.term);
+            self.note_match(raft, leader, leader_summary.term);
             self.disputed.remove(&leader.replica);
             return false;
         }
+
+        self.matched.retain(|it| (it.leader, it.term) != (leader, leader_summary.term));
 
         // A leader without a majority may be the replica that has diverged.
         let has_leader = raft.is_established_leader() || leadership.has_recent_leader(turn);
@@ -217,7 +273,8 @@ impl LogMatcher {
     /// Discards the comparisons with a node after a new process of that node was admitted, because
     /// the process may have a different log.
     pub fn peer_replaced(&mut self, raft: &mut RaftGroup, node: NodeId) {
-        self.matched.retain(|(leader, _)| leader.node != node);
+        self.matched.retain(|it| it.leader.node != node);
+        self.followed.take_if(|(leader, _)| leader.node == node);
         if raft.leader_node() == Some(node) && !raft.is_leader() {
             raft.raw.raft.leader_id = INVALID_ID;
         }
