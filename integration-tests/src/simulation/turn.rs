@@ -67,6 +67,7 @@ impl World {
         }
 
         let installing = installing(&thread.inbox);
+        let unreadable = reported_unreadable(&thread.inbox);
         let mut effects = Vec::new();
         let local = node.clock.local(now);
         node.disk.clear_dropped_entries();
@@ -92,6 +93,13 @@ impl World {
             true => self.audit_histories(number)?,
             false => self.audit(number, &installing)?,
         }
+
+        // The turn may have deleted the damaged data, so the disk cannot confirm these alarms.
+        let is_reported = |effect: &mut Effect<u64>| match effect {
+            Effect::Alarm(Alarm::UnreadableData { group, reason: _ }) => unreadable.contains(group),
+            _ => false,
+        };
+        self.counters.damage_met += effects.extract_if(.., is_reported).count() as u64;
 
         self.execute_effects(number, effects)?;
         self.schedule_turn(number, shard, wake - now);
@@ -414,6 +422,15 @@ impl World {
         let node = &mut self.nodes[number];
         node.stalled_until = node.stalled_until.max(until);
     }
+}
+
+/// Returns the groups whose damage is reported to the core in the next turn.
+fn reported_unreadable(inbox: &[Event<u64>]) -> Vec<GroupId> {
+    let group = |event: &Event<u64>| match event {
+        Event::DataUnreadable { group, reason: _ } => Some(*group),
+        _ => None,
+    };
+    inbox.iter().filter_map(group).collect()
 }
 
 /// Returns the groups that may install a snapshot in the next turn.

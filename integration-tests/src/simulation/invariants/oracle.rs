@@ -392,6 +392,13 @@ impl Oracle {
         known.configurations.last_key_value().map(|(_, last)| last)
     }
 
+    /// Returns whether a replica was a voter in any configuration that has been applied.
+    #[must_use]
+    pub fn has_voted(&self, group: GroupId, replica: ReplicaId) -> bool {
+        let known = self.groups.get(&group);
+        known.is_some_and(|known| known.configurations.values().any(|it| it.is_voter(replica)))
+    }
+
     /// Returns the cluster state before group 0's last entry, followed by the state after each of
     /// its commands.
     #[must_use]

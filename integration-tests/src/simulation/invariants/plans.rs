@@ -194,7 +194,8 @@ impl World {
     }
 
     /// I9: a replica is destroyed only if it is in no committed configuration, is not an owner, and
-    /// is not needed by a move.
+    /// is not needed by a move. The exception is the new learner of a cancelled move, because a
+    /// deposed leader cannot know that its successor has added it.
     pub fn i9_only_unneeded_replicas_are_destroyed(
         &self,
         number: usize,
@@ -208,7 +209,9 @@ impl World {
             return Ok(());
         }
         let last = self.oracle.configuration(group);
+        let is_new_learner = group != GroupId::CLUSTER && !self.oracle.has_voted(group, replica);
         let is_member = last.is_some_and(|last| last.contains(replica))
+            && !is_new_learner
             && !self.removal_is_committed(group, replica);
         let is_owner = state.members(group).iter().any(|it| it.replica == replica);
         let needed = state.open_moves().find(|moved| {
