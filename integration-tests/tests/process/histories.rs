@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures_util::StreamExt;
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
+use integration_tests::cluster::{Cluster, ClusterOptions, Node, READY_DEADLINE, find_binary};
 use integration_tests::plans::{kvctl, kvctl_ok, kvctl_through};
 use integration_tests::wait::wait_for;
 use kvapi::{ProblemCode, PutOptions, WatchOptions, Watched};
@@ -40,9 +40,14 @@ pub fn stderr(output: &Output) -> String {
 
 /// Runs `kvctl recover` through one node, retrying until the other nodes count as down.
 pub async fn recover_on(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
+    recover_through(&[cluster.node(node)]).await
+}
+
+/// Like [`recover_on`], with several nodes as endpoints.
+pub async fn recover_through(nodes: &[&Node]) -> anyhow::Result<()> {
     let mut has_failed = false;
     wait_for("the recovery", READY_DEADLINE, async || {
-        let output = kvctl_through(&[cluster.node(node)], &["recover", "--yes"]).await;
+        let output = kvctl_through(nodes, &["recover", "--yes"]).await;
         let output = output.map_err(|error| error.to_string())?;
         let text = String::from_utf8_lossy(&output.stdout);
         // An attempt that fails can still take effect. The next attempt then lists it as a past

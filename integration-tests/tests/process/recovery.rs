@@ -7,9 +7,11 @@ use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
-use integration_tests::plans::{PLAN_DEADLINE, kvctl, kvctl_ok, wait_check, wait_plan};
+use integration_tests::plans::{PLAN_DEADLINE, kvctl_ok, wait_check, wait_plan};
 use integration_tests::wait::{hold, wait_for};
 use kvapi::plans::{PlanPhase, PlanRecord};
+
+use crate::histories::recover_through;
 
 /// Writes for a while, and waits until every replica has all the writes.
 async fn write_to_all_replicas(cluster: &Cluster) -> anyhow::Result<Arc<Ledger>> {
@@ -23,16 +25,9 @@ async fn write_to_all_replicas(cluster: &Cluster) -> anyhow::Result<Arc<Ledger>>
 }
 
 /// Retries `kvctl recover`, which is rejected until the lost nodes count as down.
-async fn recover(cluster: &Cluster) -> anyhow::Result<String> {
-    wait_for("the recovery", READY_DEADLINE, async || {
-        let output = kvctl(cluster, &["recover", "--yes"]).await.map_err(|it| it.to_string())?;
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        match output.status.success() && text.starts_with("recovered") {
-            true => Ok(text),
-            false => Err(text + &String::from_utf8_lossy(&output.stderr)),
-        }
-    })
-    .await
+async fn recover(cluster: &Cluster) -> anyhow::Result<()> {
+    let running: Vec<_> = cluster.nodes().iter().filter(|node| node.is_started()).collect();
+    recover_through(&running).await
 }
 
 /// Starts the evicted nodes together with their old disks, and checks that they exit, log why, and
@@ -61,8 +56,7 @@ async fn partitions_recover_from_the_surviving_replica() -> anyhow::Result<()> {
     for node in lost {
         cluster.node(node).kill()?;
     }
-    let output = recover(&cluster).await?;
-    println!("{output}");
+    recover(&cluster).await?;
     let finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
     let plan = wait_plan(&cluster, "the repair", 0, PLAN_DEADLINE, finished).await?;
     ensure!(plan.changes.len() == 2, "{plan:?}");
@@ -122,7 +116,7 @@ async fn a_cluster_of_three_recovers_from_one_node_and_grows_again() -> anyhow::
     for node in lost {
         cluster.node(node).kill()?;
     }
-    println!("{}", recover(&cluster).await?);
+    recover(&cluster).await?;
     wait_for("a write", READY_DEADLINE, async || {
         kvctl_ok(&cluster, &["put", "k", "v"]).await.map_err(|error| format!("{error:#}"))
     })
