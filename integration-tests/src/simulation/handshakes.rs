@@ -105,6 +105,14 @@ impl World {
             .is_some_and(|it| it.admitted_peers.get(&self.nodes[remote].id) == Some(&incarnation))
     }
 
+    /// Returns whether a machine knows only an earlier process of a running peer.
+    pub(super) fn has_missed_restart(&self, number: usize, peer: NodeId) -> bool {
+        let admitted = self.nodes[number].disk.metadata.admitted.get(&peer);
+        admitted.is_some_and(|(known, machine)| {
+            self.incarnation_of(*machine).is_some_and(|running| running != *known)
+        })
+    }
+
     /// Returns whether each of two processes has admitted the other.
     pub(super) fn are_mutually_admitted(&self, one: usize, other: usize) -> bool {
         let has_admitted = |local, remote| {

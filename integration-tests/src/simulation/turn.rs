@@ -236,6 +236,9 @@ impl World {
             | Effect::MessageRejected { .. }
             | Effect::Alarm(Alarm::ForkedEpoch { .. } | Alarm::BadView { .. })
                 if self.histories.is_some() => {}
+            // Until the next handshake, a survivor that has just restarted looks like its own clone.
+            Effect::RecoveryIgnored(recovery)
+                if recovery.survivor.is_some_and(|it| self.has_missed_restart(number, it)) => {}
             effect @ (Effect::SetAside { .. } | Effect::RecoveryIgnored(_)) => {
                 return Err(Violation::new("histories", format!("n{number}: {effect:?}")));
             }
