@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
-use integration_tests::cluster::find_binary;
+use integration_tests::cluster::{Cluster, ClusterOptions, find_binary, released_binary};
 use integration_tests::shim::Calls;
+use kvapi::{PutOptions, Ttl};
 
 use super::site::{PRUNE, Site, flip, name_of};
 
@@ -24,6 +25,11 @@ mod from_232a3e8 {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn either_version_restores_the_encrypted_points_of_the_other() -> anyhow::Result<()> {
         Box::pin(super::check_encrypted_points(released_binary("kvctl", "232a3e8")?)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_backup_of_the_newest_level_restores_into_the_old_release() -> anyhow::Result<()> {
+        Box::pin(super::check_way_back("232a3e8")).await
     }
 }
 
@@ -128,6 +134,28 @@ mod from_f6fbd81 {
         ensure!(site.exported("backup export T --at now").await? == site.contents().await?);
         site.cluster.finish()
     }
+}
+
+async fn check_way_back(release: &str) -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    let options = PutOptions {
+        content_type: Some("text/plain".to_owned()),
+        ttl: Some(Ttl::Millis(3_600_000)),
+        ..PutOptions::default()
+    };
+    site.cluster.client().put(b"expiring", "v".into(), &options).await?;
+    site.back_up("1").await?;
+
+    let binary = Some(released_binary("kvnode", release)?);
+    let options = ClusterOptions { nodes: 1, binary, is_secure: false, ..Default::default() };
+    let old = Site::of(Cluster::start(options).await?)?;
+    let restore = format!("restore {}", site.path("T").display());
+    old.invoke(&released_binary("kvctl", release)?, &restore).exits(0, "").await?;
+
+    let (restored, original) = (old.contents().await?, site.contents().await?);
+    ensure!(restored.len() == 201 && restored == original, "{:?}", restored.get("expiring"));
+    old.cluster.finish()?;
+    site.cluster.finish()
 }
 
 async fn check_shared_restores(old: PathBuf) -> anyhow::Result<()> {
