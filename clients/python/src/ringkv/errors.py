@@ -20,9 +20,9 @@ class RingkvError(Exception):
 
 
 class ConditionFailedError(RingkvError):
-    """The `if_version` or `if_absent` condition was not met, or a counter would have crossed a bound. Nothing was written.
+    """The `if_version` or `if_absent` condition was not met, or a counter would have crossed a bound.
 
-    After a version conflict, read the key again and retry with the version that you read.
+    Nothing was written. After a version conflict, read the key again and retry with the version that you read.
     """
 
     def __init__(
