@@ -4,7 +4,7 @@ kind: Kustomization
 namespace: ringkv
 resources: [zone-a, zone-b, zone-c, clients.yml]
 images:
-  - { name: ringkv, newName: registry.example/ringkv, newTag: 0.6.0 }
+  - { name: ringkv, newName: registry.example/ringkv, newTag: 0.7.0 }
 patches:
   # Only the Service for clients has the common label, so that a ServiceMonitor finds each pod once.
   - target: { kind: Service, labelSelector: ringkv.example/zone }

@@ -4,7 +4,7 @@
 
 url=https://ringkv.ringkv.svc.cluster.local:7400
 # shellcheck disable=SC2034  # For the files that are sourced later.
-image=registry.example/ringkv:0.6.0
+image=registry.example/ringkv:0.7.0
 
 step() { echo "kubernetes: ${SECONDS}s: $1"; }
 

@@ -246,8 +246,11 @@ impl Level {
     /// Redis has `SET IFEQ`, `DELIFEQ` and `HSCAN NOVALUES`.
     pub const VALKEY_COMMANDS: Self = Self(18);
 
+    /// A replica records that it needs a snapshot, and a comparison's verdict is logged.
+    pub const VERDICTS: Self = Self(19);
+
     /// The newest level that this binary supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self::RESUMED_COMPARISONS;
+    pub const NEWEST: Self = Self::VERDICTS;
 
     #[must_use]
     pub const fn get(self) -> u8 {

@@ -21,7 +21,7 @@ from .errors import (
 from .transaction import AsyncTransaction, Transaction
 from .values import Event, Metadata, Value
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 __all__ = [
     "ABSENT",
