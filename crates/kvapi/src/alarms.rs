@@ -219,6 +219,9 @@ table! {
         DamagedStoreKept = "damaged-store-kept", Critical, Ongoing, "alarms",
             "The files of a corrupt store leave too little free space, or cannot be deleted safely",
             "follow the advice in the alarm", "damaged-disks.md#a-corrupt-store";
+        RowsSaved = "rows-saved", Warning, Ongoing, "alarms",
+            "A repair has saved the records in which a replica differed",
+            "review the files, then delete them", "recovery.md#scrub-replicas";
     }
 
     /// A likely mistake or an approaching deadline. These are not alarms, because `kvctl check` up to

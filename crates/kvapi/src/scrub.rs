@@ -43,6 +43,9 @@ pub struct PartitionDifference {
     pub range: String,
     /// The nodes, grouped by identical replicas. The leader's group comes first.
     pub alike: Vec<Vec<String>>,
+    /// The nodes whose replicas are outvoted. They are rebuilt automatically.
+    #[serde(default)]
+    pub outvoted: Vec<String>,
 }
 
 /// The body of `POST /v1/admin/scrub`, which starts a scrub of all partitions.

@@ -315,6 +315,8 @@ pub enum Effect<R> {
     KeepCut { partition: PartitionId, cut: CutId },
     /// A snapshot or a rebuild replaced the data of a replica that had unreadable data.
     DataReplaced { group: GroupId },
+    /// Other replicas have outvoted the local replica, which has stopped serving.
+    Outvoted { group: GroupId },
     /// A reported difference between a partition's replicas is cleared: the replicas match again,
     /// or reporting has passed to another leader.
     DifferenceCleared { group: GroupId },

@@ -246,8 +246,10 @@ impl Level {
     /// Redis has `SET IFEQ`, `DELIFEQ` and `HSCAN NOVALUES`.
     pub const VALKEY_COMMANDS: Self = Self(18);
 
-    /// A replica records that it needs a snapshot, and a comparison's verdict is logged.
+    /// A comparison's verdict is logged. Outvoted replicas are rebuilt, and disputed keys are not served.
     pub const VERDICTS: Self = Self(19);
+    /// A replica records that it needs a snapshot, and a discard waits until all others have done so.
+    pub const DURABLE_DISTRUST: Self = Self(19);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::VERDICTS;

@@ -15,10 +15,10 @@ use crate::codec::Since;
 use crate::flow::Load;
 use crate::flow::log_space::LogPressure;
 use crate::health::HealthReport;
-use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Revision, Term};
+use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Revision, Term, Version};
 use crate::log_summary::LogSummary;
 use crate::partition::PartitionDigest;
-use crate::rebuild::ReplicaState;
+use crate::rebuild::{ReplicaState, SurveyQuery};
 use crate::shards::{ShardId, Shards};
 use crate::time::Time;
 
@@ -133,7 +133,7 @@ pub enum PeerMessage {
     /// A voter's request that its leader compare the replicas. Since feature level 18.
     ComparisonRequest { group: GroupId },
     /// A damaged replica's request for [`PeerMessage::ReplicaState`]. Since feature level 18.
-    ReplicaQuery { group: GroupId },
+    ReplicaQuery { group: GroupId, query: SurveyQuery },
     /// What the sender's replica can contribute to a rebuild. Since feature level 18.
     ReplicaState { group: GroupId, state: Box<ReplicaState> },
 }
@@ -147,6 +147,12 @@ pub struct DigestOrigin {
     /// See [`crate::storage::ReplicaRecord::copied_from`].
     #[serde(with = "Since::<18>")]
     pub copied_from: Option<NodeId>,
+    /// See [`crate::storage::ReplicaRecord::is_independent`].
+    #[serde(with = "Since::<19>")]
+    pub is_independent: bool,
+    /// The last version that the replica has issued.
+    #[serde(with = "Since::<19>")]
+    pub version: Version,
 }
 
 /// When memory is short, appends larger than this are dropped before smaller appends.

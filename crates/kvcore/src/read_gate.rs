@@ -4,13 +4,16 @@
 //! linearizable: the lease held when the read arrived and still held after the value was read, and
 //! everything committed at its arrival had been applied.
 
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use placement::PartitionId;
+
 use crate::ids::{Generation, LogIndex};
 use crate::lock_gate::LockGate;
-use crate::partition::{ClockOffset, PartitionState};
+use crate::partition::{ClockOffset, PartitionState, RangeSet};
+use crate::rejection::Rejection;
 use crate::time::Time;
 
 /// The state of one replica that readers need. Times are nanoseconds on the core's monotonic clock.
@@ -37,6 +40,11 @@ pub struct ReadGate {
     is_learner: AtomicBool,
     is_joint: AtomicBool,
     has_reader: AtomicBool,
+    /// The fields of the [`RangeSet`] of disputed keys.
+    disputed_mask: AtomicU64,
+    partition_bits: AtomicU8,
+    /// The last generation that is known to be wrong, or 0.
+    distrusted: AtomicU64,
     lease_unchecked: bool,
     locks: LockGate,
 }
@@ -109,6 +117,38 @@ impl ReadGate {
     #[must_use]
     pub fn locks(&self) -> &LockGate {
         &self.locks
+    }
+
+    /// Returns the keys that must not be served, because the replicas may have different values.
+    #[must_use]
+    pub fn disputed(&self) -> RangeSet {
+        let mask = self.disputed_mask.load(Ordering::Acquire);
+        RangeSet { mask, partition_bits: self.partition_bits.load(Ordering::Relaxed) }
+    }
+
+    /// Rejects a request for a disputed key.
+    pub fn check_key(&self, partition: PartitionId, key: &[u8]) -> Result<(), Rejection> {
+        match self.disputed().contains(key) {
+            true => Err(Rejection::Disputed { partition }),
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) fn note_disputed(&self, disputed: RangeSet) {
+        if self.disputed().mask != disputed.mask {
+            self.partition_bits.fetch_max(disputed.partition_bits, Ordering::Relaxed);
+            self.disputed_mask.store(disputed.mask, Ordering::Release);
+        }
+    }
+
+    /// Returns whether a generation may have wrong rows. Its read points outlast the closing of the gate.
+    #[must_use]
+    pub fn is_distrusted(&self, generation: Generation) -> bool {
+        generation.get() <= self.distrusted.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn note_distrusted(&self, generation: Generation) {
+        self.distrusted.fetch_max(generation.get(), Ordering::AcqRel);
     }
 
     /// Returns the partition's current generation.

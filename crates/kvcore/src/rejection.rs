@@ -3,7 +3,7 @@
 //! The core replies with a [`Rejection`], and `kvnode` passes it unchanged to the router that sent
 //! the request, on this node or another. The router then retries or fails the request.
 
-use placement::{Epoch, NodeId};
+use placement::{Epoch, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -83,6 +83,10 @@ pub enum Rejection {
         /// before a retry, and hold no other locks meanwhile.
         is_overdue: bool,
     },
+    /// The replicas may have different values of a key, and no majority shows which is right. Since
+    /// feature level 19.
+    #[error("the replicas of partition {partition} differ")]
+    Disputed { partition: PartitionId },
 }
 
 impl Rejection {

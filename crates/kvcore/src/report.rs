@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 pub use crate::clocks::{ClockStep, StepOutcome};
 use crate::cluster::SurvivingReplica;
 use crate::codec::Since;
-use crate::group::{Difference, GroupSummary, Outpaced, Role};
+use crate::group::{GroupSummary, Outpaced, Role};
 use crate::health::{Sickness, Stall};
 use crate::partition::ClockOffset;
+use crate::partition::Difference;
 use crate::{Level, LogIndex, LogPosition, ReplicaId, Term};
 
 /// Appears in the reason why a node is [unreachable](NodeReport::unreachable) if a different node
@@ -255,6 +256,12 @@ pub struct RaftReport {
     /// Describes the ranges that no running replica can read.
     #[serde(with = "Since::<18>")]
     pub unreadable: Vec<String>,
+    /// Whether the replica's data may be wrong.
+    #[serde(with = "Since::<19>")]
+    pub needs_snapshot: bool,
+    /// Whether requests for some keys are rejected, because the replicas differ.
+    #[serde(with = "Since::<19>")]
+    pub has_disputed_keys: bool,
 }
 
 impl RaftReport {
@@ -267,6 +274,7 @@ impl RaftReport {
             last: LogPosition { index: LogIndex(self.last), term: Term(self.last_term) },
             is_voter: self.role != RaftRole::Learner,
             is_set_aside: self.is_set_aside,
+            needs_snapshot: self.needs_snapshot,
         }
     }
 
@@ -311,6 +319,8 @@ impl RaftReport {
                 true => summary.unreadable.clone(),
                 false => Vec::new(),
             },
+            needs_snapshot: summary.needs_snapshot.is_some(),
+            has_disputed_keys: !summary.state.disputed().is_empty(),
         }
     }
 }

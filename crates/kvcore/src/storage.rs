@@ -57,6 +57,35 @@ pub struct ReplicaRecord {
     /// Whether the disk may have lost entries or a vote that the replica had acknowledged.
     #[serde(with = "Since::<18>")]
     pub is_log_in_doubt: bool,
+    #[serde(with = "Since::<19>")]
+    pub trust: Trust,
+}
+
+impl ReplicaRecord {
+    /// Returns whether the data is evidence of its own in a comparison: it has come from the log alone, or
+    /// was found to be right after it was copied.
+    #[must_use]
+    pub fn is_independent(&self) -> bool {
+        self.generation == Generation(1) || self.trust.verified == Some(self.generation)
+    }
+}
+
+/// What is known about the correctness of a replica's data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trust {
+    /// Why the replica must not serve, even if all its rows are readable.
+    pub needs_snapshot: Option<SnapshotNeed>,
+    /// The last generation that a comparison has found to be right.
+    pub verified: Option<Generation>,
+}
+
+/// Why a replica needs a snapshot. Variants are encoded by position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotNeed {
+    /// Other replicas have outvoted it, or an operator has chosen them.
+    Untrusted,
+    /// This other replica may have discarded rows.
+    Discard(ReplicaId),
 }
 
 /// The result of comparing all replicas of a partition.

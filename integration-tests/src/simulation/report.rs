@@ -216,6 +216,7 @@ counters! {
     automatic_replacements,
     automatic_joins,
     automatic_discards,
+    replicas_outvoted,
     /// Upgrades finished.
     upgrades_finished,
     /// View changes, summed over all nodes.

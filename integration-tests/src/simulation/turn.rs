@@ -224,6 +224,7 @@ impl World {
             }
             Effect::Warm { .. } => {}
             Effect::ViewChanged(_) => self.counters.views_changed += 1,
+            Effect::Outvoted { group: _ } => self.counters.replicas_outvoted += 1,
             Effect::DataReplaced { group: _ } => self.counters.damage_mended += 1,
             Effect::DifferenceCleared { group: _ } | Effect::Applied { .. } => {}
             Effect::Unlocked { partition } => self.wake_lock_waiters(number, partition),

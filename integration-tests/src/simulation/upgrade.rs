@@ -94,9 +94,8 @@ fn level_of(message: &PeerMessage) -> u8 {
             Level::RESUMED_COMPARISONS.get()
         }
         PeerMessage::ComparisonRequest { .. } => Level::DAMAGE_REPORTS.get(),
-        PeerMessage::ReplicaQuery { .. } | PeerMessage::ReplicaState { .. } => {
-            Level::MERGED_REBUILDS.get()
-        }
+        PeerMessage::ReplicaQuery { query, .. } => of(query).max(Level::MERGED_REBUILDS.get()),
+        PeerMessage::ReplicaState { state, .. } => of(state).max(Level::MERGED_REBUILDS.get()),
         PeerMessage::InstallationRequest { .. } | PeerMessage::Installation { .. } => {
             Level::FAILURE_ISOLATION.get()
         }

@@ -1,43 +1,85 @@
-//! A disk silently loses a record. A scrub finds the difference, and a repair restores the record
-//! from another node.
+//! A disk silently loses or changes a record, and a scrub finds the difference.
 
-use std::path::Path;
+mod disputes;
+
+use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bytes::Bytes;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::plans::{kvctl, kvctl_ok, wait_check};
 use integration_tests::wait::wait_for;
 use kvapi::plans::{DraftAnswer, PLAN_PATH};
 use kvcore::GroupId;
 use kvcore::storage::{Store, WriteBatch, WriteOp};
-use placement::PartitionId;
 use storage::{Database, StorageSettings, StoreHandle};
 use tokio::time::timeout;
 
-/// The key that is lost.
+use crate::mistakes::operator::{eventually, expect};
+
+/// The key that is lost or changed.
 const KEY: &str = "precious";
 /// Time for a scrub and repair of all partitions.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Removes a record from the store of a stopped node, as a faulty disk or memory might.
-fn delete_record(data_dir: &Path, partition: PartitionId) -> anyhow::Result<()> {
+/// Stops a node, and deletes the record of [`KEY`] or replaces the end of its value, as a faulty disk or
+/// memory might. Then starts the node.
+async fn corrupt(cluster: &Cluster, node: usize, end: Option<&str>) -> anyhow::Result<()> {
+    let partition = cluster.locate(node, KEY.as_bytes()).await?.partition;
+    wait_stale_read(cluster, node, 200).await?;
+    cluster.node(node).terminate(READY_DEADLINE).await?;
+
+    let data_dir = &cluster.node(node).data_dir;
     let (database, boot, _) = Database::open(data_dir, StorageSettings::default())?;
     let group = GroupId::of_partition(partition);
     let replica = boot.replicas.iter().find(|replica| replica.group == group);
     let generation = replica.context("the node has no such replica")?.record.generation;
-    ensure!(
-        database.get(partition, generation, KEY.as_bytes())?.is_some(),
-        "the record does not exist"
-    );
-    let key = bytes::Bytes::from_static(KEY.as_bytes());
-    let ops = vec![WriteOp::DeleteRecord { partition, generation, key }];
+    let old = database.get(partition, generation, KEY.as_bytes())?.context("no record exists")?;
+
+    let key = Bytes::from_static(KEY.as_bytes());
+    let op = match end {
+        None => WriteOp::DeleteRecord { partition, generation, key },
+        Some(end) => {
+            let record = [&old[..old.len() - end.len()], end.as_bytes()].concat().into();
+            WriteOp::PutRecord { partition, generation, key, record }
+        }
+    };
     let mut store = StoreHandle::new(database.clone());
-    store.write(WriteBatch { ops })?;
+    store.write(WriteBatch { ops: vec![op] })?;
     database.sync()?;
     drop(store);
     ensure!(database.close(DEADLINE), "the store does not close");
-    Ok(())
+    cluster.restart(node).await
+}
+
+/// Returns the files of rows that repairs have saved on a node, each with its text.
+fn saved_rows(cluster: &Cluster, node: usize) -> anyhow::Result<Vec<(String, String)>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(cluster.node(node).data_dir.join("damaged/rows"))? {
+        let path = entry?.path();
+        files.push((path.display().to_string(), fs::read_to_string(&path)?));
+    }
+    Ok(files)
+}
+
+/// Makes a node's snapshot transfers fail, or lets them succeed again.
+pub fn block_transfers(cluster: &Cluster, node: usize, is_blocked: bool) -> anyhow::Result<()> {
+    let incoming = cluster.node(node).data_dir.join("incoming");
+    if incoming.is_dir() {
+        fs::remove_dir_all(&incoming)?;
+    }
+    Ok(if is_blocked { fs::write(incoming, "") } else { fs::remove_file(incoming) }?)
+}
+
+async fn wait_stale_read(cluster: &Cluster, node: usize, status: u16) -> anyhow::Result<()> {
+    wait_for("a read of the node's own replica", DEADLINE, async || {
+        match stale_read_status(cluster, node).await.map_err(|error| format!("{error:#}"))? {
+            found if found == status => Ok(()),
+            found => Err(format!("it returns {found}")),
+        }
+    })
+    .await
 }
 
 /// Returns the HTTP status of a stale read from a node's own replica.
@@ -58,34 +100,19 @@ async fn a_record_lost_on_disk_is_detected_and_repaired_from_another_node() -> a
     ensure!(clean == "4 partitions compared: all replicas are identical\n", "{clean}");
 
     let victim = cluster.index_of("n2")?;
-    let partition = cluster.locate(victim, KEY.as_bytes()).await?.partition;
-    cluster.node(victim).terminate(READY_DEADLINE).await?;
-    delete_record(&cluster.node(victim).data_dir, partition)?;
-    cluster.restart(victim).await?;
+    corrupt(&cluster, victim, None).await?;
     wait_check(&cluster, DEADLINE).await?;
+    block_transfers(&cluster, victim, true)?;
 
-    let found = kvctl(&cluster, &["scrub"]).await?;
-    let (out, err) = (String::from_utf8(found.stdout)?, String::from_utf8(found.stderr)?);
-    println!("{out}{err}");
-    ensure!(
-        found.status.code() == Some(1) && err.contains("replicas of 1 partition differ"),
-        "{err}"
-    );
-    ensure!(out.contains("n1 = n3") || out.contains("n3 = n1"), "{out}");
-    let check = kvctl(&cluster, &["check"]).await?;
-    let text = String::from_utf8(check.stdout)?;
-    ensure!(check.status.code() == Some(1) && text.contains("replicas-differ"), "{text}");
+    let found = expect(&cluster, "scrub", 1, "replicas of 1 partition differ").await?;
+    ensure!(found.contains("n1 = n3") || found.contains("n3 = n1"), "{found}");
+    ensure!(found.contains("n2 (outvoted)") && found.contains("automatically"), "{found}");
+    expect(&cluster, "check", 1, "").await?;
 
-    let repaired = kvctl_ok(&cluster, &["scrub", "--repair", "n2", "--yes"]).await?;
-    ensure!(repaired == "1 partition repaired\n", "{repaired}");
+    block_transfers(&cluster, victim, false)?;
     wait_check(&cluster, DEADLINE).await?;
-    wait_for("the value from n2's own replica", DEADLINE, async || {
-        match stale_read_status(&cluster, victim).await.map_err(|error| format!("{error:#}"))? {
-            200 => Ok(()),
-            status => Err(format!("n2 returns {status}")),
-        }
-    })
-    .await?;
+    wait_stale_read(&cluster, victim, 200).await?;
+    ensure!(saved_rows(&cluster, victim)?.is_empty(), "the replica had nothing to save");
     let clean = kvctl_ok(&cluster, &["scrub"]).await?;
     ensure!(clean.contains("identical"), "{clean}");
     let status = kvctl_ok(&cluster, &["scrub", "--status"]).await?;
@@ -97,6 +124,57 @@ async fn a_record_lost_on_disk_is_detected_and_repaired_from_another_node() -> a
         !nothing.status.success() && text.contains("no divergent replica is known on n2"),
         "{text}"
     );
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_outvoted_leader_never_serves_again_and_its_rows_are_saved() -> anyhow::Result<()> {
+    let cluster =
+        Cluster::start(ClusterOptions { partitions: 1, ..ClusterOptions::default() }).await?;
+    kvctl_ok(&cluster, &["put", "other", "same"]).await?;
+    kvctl_ok(&cluster, &["put", KEY, "right"]).await?;
+    let victim = cluster.leader_of(0, KEY.as_bytes()).await?;
+    let get = format!("get {KEY}");
+    corrupt(&cluster, victim, Some("wrong")).await?;
+    eventually(&cluster, &get, 0, "wrong").await?;
+    block_transfers(&cluster, victim, true)?;
+
+    expect(&cluster, "scrub", 1, "(outvoted)").await?;
+    expect(&cluster, &get, 0, "right").await?;
+    let status = eventually(&cluster, "status", 0, "1 damaged replica").await?;
+    ensure!(!status.contains("at risk nothing"), "{status}");
+
+    let backups = cluster.directory().join("backups").display().to_string();
+    expect(&cluster, &format!("backup create {backups}"), 0, "").await?;
+    let others = cluster.nodes().iter().filter(|node| node.name != cluster.node(victim).name);
+    let others: Vec<_> = others.map(|node| format!("--repair {}", node.name)).collect();
+    expect(&cluster, &format!("scrub {} --yes", others.join(" ")), 2, "would be left").await?;
+
+    // Alone with one other node, it votes, but neither leads nor serves.
+    cluster.node(victim).kill()?;
+    cluster.node((victim + 1) % 3).kill()?;
+    block_transfers(&cluster, victim, false)?;
+    cluster.node(victim).start()?;
+    wait_stale_read(&cluster, victim, 200).await?;
+    expect(&cluster, &get, 0, "right").await?;
+    let [(path, text)] = &saved_rows(&cluster, victim)?[..] else { anyhow::bail!("not one file") };
+    ensure!(*text == format!("{{\"key\":\"{KEY}\",\"value\":\"wrong\"}}\n"), "{text}");
+
+    cluster.node((victim + 1) % 3).start()?;
+    eventually(&cluster, "check", 0, "rows-saved").await?;
+    expect(&cluster, &format!("import {path}"), 0, "").await?;
+    expect(&cluster, &get, 0, "wrong").await?;
+    let plan = cluster.directory().join("plan.jsonl").display().to_string();
+    let undo = format!("undo {backups} --prefix= --plan {plan} --yes");
+    expect(&cluster, &undo, 0, "").await?;
+    expect(&cluster, &get, 0, "right").await?;
+
+    // The rebuilt replica has been verified, so it counts in the next majority.
+    fs::remove_file(path)?;
+    corrupt(&cluster, (victim + 1) % 3, None).await?;
+    eventually(&cluster, "scrub", 1, "(outvoted)").await?;
+    let check = eventually(&cluster, "check", 0, "").await?;
+    ensure!(!check.contains("rows-saved"), "{check}");
     cluster.finish()
 }
 
@@ -125,13 +203,14 @@ async fn a_lower_replication_factor_does_not_keep_only_the_replica_that_lost_a_r
     let stays = |name: &str| changed.iter().all(|it| it.node != name || it.copies_after == 1);
     let survivor =
         cluster.nodes().iter().position(|it| stays(&it.name)).context("no replica stays")?;
-    cluster.node(survivor).terminate(READY_DEADLINE).await?;
-    delete_record(&cluster.node(survivor).data_dir, PartitionId::new(0))?;
-    cluster.restart(survivor).await?;
+    corrupt(&cluster, survivor, None).await?;
 
-    let error =
-        String::from_utf8(kvctl(&cluster, &["plan", "apply", "--yes", "--follow"]).await?.stderr)?;
-    ensure!(error.contains("was aborted") && error.contains("differs"), "{error}");
-    ensure!(cluster.status(0).await?.replication_factor == 3);
+    // The replica is rebuilt, either before the plan is published or after it was aborted.
+    let applied = kvctl(&cluster, &["plan", "apply", "--yes", "--follow"]).await?;
+    let error = String::from_utf8(applied.stderr)?;
+    let is_aborted = error.contains("was aborted") && error.contains("differs");
+    ensure!(applied.status.success() || is_aborted, "{error}");
+    wait_stale_read(&cluster, survivor, 200).await?;
+    expect(&cluster, &format!("get {KEY}"), 0, "value").await?;
     cluster.finish()
 }

@@ -11,6 +11,7 @@ use integration_tests::plans::{PLAN_DEADLINE, wait_check};
 use crate::damaged_disks::{fill, flip, newest, start, stop, table_of, tables_of, wait_logged};
 use crate::mistakes::operator::{eventually, expect, run_on};
 use crate::offline_backup::{backup, directories, restored};
+use crate::scrub::block_transfers;
 
 /// Returns a cluster whose one partition is in a table file of many blocks on each node.
 async fn filled(arguments: &[&str]) -> anyhow::Result<(Cluster, Ledger)> {
@@ -221,5 +222,27 @@ async fn keys_that_are_unreadable_everywhere_wait_for_an_operator_and_return_fro
     expect(&cluster, &format!("undo {backups} --prefix= --plan {plan} --yes"), 0, "").await?;
     ensure!(expect(&cluster, "scan", 0, "").await? == keys, "keys are still missing");
     wait_check(&cluster, PLAN_DEADLINE).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_has_missed_a_discard_never_serves_although_its_rows_become_readable()
+-> anyhow::Result<()> {
+    let (cluster, _) = filled(&[]).await?;
+    damage(&cluster, [45; 3]).await?;
+    let table = table_of(&cluster, 2, "data")?;
+    block_transfers(&cluster, 2, true)?;
+    expect(&cluster, "scrub", 1, "").await?;
+    eventually(&cluster, "scrub --discard-unreadable 0 --yes", 0, "1 partition rebuilt").await?;
+
+    cluster.node(2).kill()?;
+    flip(&table, 45)?;
+    block_transfers(&cluster, 2, false)?;
+    cluster.restart(2).await?;
+
+    // A replica that kept the rows would only be outvoted now.
+    wait_check(&cluster, PLAN_DEADLINE).await?;
+    expect(&cluster, "scrub", 0, "identical").await?;
+    ensure!(!cluster.node(2).log().contains("outvoted"), "the replica has served the lost keys");
     cluster.finish()
 }

@@ -2,6 +2,7 @@
 
 pub mod unreadable;
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use comfy_table::Cell;
@@ -74,6 +75,8 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
 
     let progress = Progress::new(found.partitions, "partitions compared");
     let mut pending_at = Instant::now();
+    // An outvoted replica may be rebuilt before the scrub ends.
+    let mut outvoted = BTreeMap::new();
     while found.compared < found.partitions {
         if found.compared + found.incomplete < found.partitions {
             pending_at = Instant::now();
@@ -84,8 +87,13 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
         progress.set(found.compared);
         tokio::time::sleep(POLL_INTERVAL).await;
         found = client.ask(SCRUB_PATH).await?;
+        let decided = found.differences.iter().filter(|it| !it.outvoted.is_empty());
+        outvoted.extend(decided.map(|it| (it.partition, it.clone())));
     }
     progress.end();
+
+    outvoted.extend(found.differences.drain(..).map(|it| (it.partition, it)));
+    found.differences = outvoted.into_values().collect();
 
     let missed = found.partitions - found.compared;
     match globals.output {
@@ -99,10 +107,16 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
 
     if !found.differences.is_empty() {
         let message = format!("replicas of {} differ", count(differing(&found), "partition"));
-        return Err(Failure::new(Exit::CheckFailed, message).with_hint(
-            "identify the faulty node, for example from its kernel log, then run `kvctl scrub \
-             --repair NODE`",
-        ));
+        let hint = match found.differences.iter().all(|it| !it.outvoted.is_empty()) {
+            true => {
+                "the outvoted replicas are rebuilt automatically: check the disks of their nodes"
+            }
+            false => {
+                "identify the faulty node, for example from its kernel log, then run `kvctl scrub \
+                 --repair NODE`"
+            }
+        };
+        return Err(Failure::new(Exit::CheckFailed, message).with_hint(hint));
     }
 
     check_disks(&client).await?;
@@ -141,8 +155,8 @@ async fn replace(globals: &Globals, nodes: Vec<NodeName>, yes: bool) -> Result<(
     let client = globals.client();
     let names = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let consequence = format!(
-        "This rebuilds the differing replicas on {names} from other nodes. Data that exists \
-         only in those replicas is lost."
+        "This rebuilds the differing replicas on {names} from other nodes. Records that exist \
+         only in those replicas are removed from the cluster."
     );
     output::confirm(&consequence, yes)?;
     let request = RepairCopiesRequest { nodes };
@@ -203,7 +217,9 @@ fn differences(globals: &Globals, found: &[PartitionDifference]) -> String {
     }
     let rows = found.iter().flat_map(|it| {
         it.alike.iter().map(|nodes| {
-            vec![Cell::new(it.partition), Cell::new(nodes.join(" = ")), Cell::new(&it.range)]
+            let is_outvoted = nodes.iter().any(|node| it.outvoted.contains(node));
+            let names = nodes.join(" = ") + if is_outvoted { " (outvoted)" } else { "" };
+            vec![Cell::new(it.partition), Cell::new(names), Cell::new(&it.range)]
         })
     });
     globals.table(&["partition", "matching replicas", "first difference"], rows.collect())

@@ -1,6 +1,6 @@
 //! Scrub commands: compare all replicas, and replace the replicas that an operator names.
 //!
-//! This module never decides which replica is correct, because the majority may be wrong.
+//! The core rebuilds the replicas that a majority outvotes. Without a majority, the operator chooses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use kvadmin::view::View;
 use kvapi::scrub::{PartitionDifference, ScrubStatus};
 use kvcore::cluster::ClusterCommand;
 use kvcore::decisions::survey::Survey;
-use kvcore::group::Difference;
+use kvcore::partition::Difference;
 use kvcore::report::{RaftReport, RaftRole, Reports};
 use placement::{NodeId, NodeName, PartitionId};
 
@@ -103,7 +103,11 @@ fn differences(reports: &Reports) -> impl Iterator<Item = (PartitionId, Differen
     leaders(reports).into_iter().filter_map(move |(partition, raft)| {
         let set_aside = set_aside.remove(&partition).map(|aside| {
             let others = raft.voters.iter().filter(|node| !aside.contains(node)).copied().collect();
-            Difference { range: SET_ASIDE.to_owned(), matching: vec![others, aside] }
+            Difference {
+                range: SET_ASIDE.to_owned(),
+                matching: vec![others, aside],
+                outvoted: Vec::new(),
+            }
         });
         Some((partition, set_aside.or_else(|| raft.difference.clone())?))
     })
@@ -122,6 +126,7 @@ fn describe(view: &View, reports: &Reports) -> ScrubStatus {
         partition,
         range: difference.range.clone(),
         alike: difference.matching.iter().map(names).collect(),
+        outvoted: names(&difference.outvoted),
     });
     let survey =
         Survey { state: &view.state, reports, is_live: |node| reports.contains_key(&node) };
@@ -145,7 +150,7 @@ fn replicas_to_replace(
     let malformed = |reason| Err(CommandRejection::Malformed { reason }.into());
 
     let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
-    for (partition, Difference { matching, range }) in differences(reports) {
+    for (partition, Difference { matching, range, .. }) in differences(reports) {
         // Replicas that were set aside serve nothing, so they cannot replace the leader's side.
         if range == SET_ASIDE {
             for node in matching.iter().skip(1).flatten().filter(|node| wrong.contains(node)) {
@@ -155,8 +160,21 @@ fn replicas_to_replace(
         }
 
         let holders: BTreeSet<NodeId> = matching.iter().flatten().copied().collect();
-        if holders.is_subset(wrong) {
-            return malformed(format!("no replica of partition {partition} would be left"));
+        if holders.is_empty() {
+            // The leader is new, and has not compared the replicas yet.
+            continue;
+        }
+
+        // A replica stays out of service until it has a snapshot, so an intact one must be left to send it.
+        let is_source = |node: &NodeId| {
+            let replicas = reports.get(node).into_iter().flat_map(|report| &report.replicas);
+            let mut own = replicas.filter(|replica| replica.partition == partition);
+            own.any(|replica| !replica.raft.is_damaged && replica.raft.role != RaftRole::Learner)
+        };
+        if !holders.is_disjoint(wrong) && !holders.difference(wrong).any(is_source) {
+            return malformed(format!(
+                "no intact, running replica of partition {partition} would be left"
+            ));
         }
         for node in holders.intersection(wrong) {
             wanted.entry(*node).or_default().push(partition);
@@ -199,12 +217,28 @@ mod tests {
         for report in reports.values_mut() {
             let matching = vec![vec![one, two], vec![three]];
             report.replicas[0].raft.difference =
-                Some(Difference { range: String::new(), matching });
+                Some(Difference { matching, ..Difference::default() });
         }
         let most = replicas_to_replace(&view, &reports, &[one, two].into()).unwrap();
         assert!(most.into_keys().eq([one, two]));
         let all = replicas_to_replace(&view, &reports, &[one, two, three].into());
         assert_matches!(all, Err(CommandError::Rejected(CommandRejection::Malformed { .. })));
+    }
+
+    #[test]
+    fn a_replica_that_is_being_replaced_cannot_be_the_last() {
+        let view = first_view();
+        let [one, two, three] = [1, 2, 3].map(NodeId::from_u128);
+        let mut reports = reports(&view, &[]);
+        for (node, report) in &mut reports {
+            let matching = vec![vec![one, two], vec![three]];
+            report.replicas[0].raft.difference =
+                Some(Difference { matching, ..Difference::default() });
+            report.replicas[0].raft.is_damaged = *node == three;
+        }
+
+        let rest = replicas_to_replace(&view, &reports, &[one, two].into());
+        assert_matches!(rest, Err(CommandError::Rejected(CommandRejection::Malformed { .. })));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
 
+use kvapi::alarms::AlarmKind;
 use kvcore::event::Alarm;
 use kvcore::message::{InvalidMessage, PeerMessage};
 use kvcore::{Effect, Event, GroupId, Level, Rejection, Reply, ShardId};
@@ -240,6 +241,13 @@ impl Executor {
                 self.core.cuts().keep(cut, partition, Arc::clone(point));
             }
             Effect::DataReplaced { group } => self.alarms.data_replaced(group),
+            Effect::Outvoted { group } => {
+                let partition = group.label();
+                let detail = format!(
+                    "the replica of partition {partition} had wrong data, and was outvoted"
+                );
+                self.alarms.notice(AlarmKind::DiskDamage, detail);
+            }
             Effect::DifferenceCleared { group } => self.alarms.clear_replicas_differ(group),
             Effect::Alarm(alarm) => {
                 if let Alarm::UnreadableData { reason, .. } = &alarm {

@@ -98,6 +98,10 @@ pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
         RequestError::NoLeader { partition } => {
             problem(ProblemCode::NoLeader).with_partition(partition).with_hint("kvctl status")
         }
+        RequestError::Disputed { partition } => {
+            let problem = problem(ProblemCode::NoLeader).with_partition(partition);
+            Problem { title: "The replicas differ".to_owned(), ..problem }.with_hint("kvctl status")
+        }
         RequestError::NoClusterLeader => {
             let voters = view.map(plans::group0_voter_names).unwrap_or_default();
             let detail = format!("{detail}{voters}");

@@ -372,6 +372,7 @@ fn rejection(error: RequestError) -> Rejection {
         | RequestError::NoClusterLeader
         | RequestError::TimedOut
         | RequestError::Contended => Rejection::DeadlineExceeded,
+        RequestError::Disputed { partition } => Rejection::Disputed { partition },
         RequestError::DiskFull => Rejection::DiskFull,
         RequestError::ReadOnly { until_ms } => Rejection::ReadOnly { until_ms },
         RequestError::Storage { reason } => Rejection::Storage { reason },

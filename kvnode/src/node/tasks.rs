@@ -10,6 +10,7 @@ use super::housekeeping::{await_readiness, share_rate_limits, tick_admission};
 use super::quotas::{UsageMonitor, follow_quotas};
 use crate::control::eviction::Evictor;
 use crate::control::set_aside::SetAsideKeeper;
+use crate::snapshot::report_saved_rows;
 
 /// Tasks that are aborted when the node is dropped.
 #[derive(Debug, Default)]
@@ -57,6 +58,7 @@ impl Node {
             alarms: alarms.clone(),
         };
         tasks.spawn(keeper.run());
+        tasks.spawn(report_saved_rows(self.database.path().to_owned(), alarms.clone()));
 
         if let Some(credentials) = self.local.credentials().cloned() {
             let router = Arc::clone(router);

@@ -8,6 +8,7 @@ use kvapi::moment::utc;
 use kvcore::LogIndex;
 use kvcore::cluster::{Recovery, history_of, is_part_of};
 use kvcore::log_summary::differ_at;
+use kvcore::storage::{ReplicaRecord, SnapshotNeed};
 use placement::PartitionId;
 use storage::{RowsState, StoppedCluster, StoppedStore};
 
@@ -182,6 +183,13 @@ impl<'a> History<'a> {
     pub fn replica_of(&self, partition: PartitionId, left_out: usize) -> Option<Choice<'a>> {
         let log = MergedLog::of(self.holders(partition), partition, left_out)?;
         let (mut replay, is_readable) = best_replay(&log);
+        let is_readable = is_readable && !is_untrusted(replay.record);
+        if is_untrusted(replay.record) || !replay.state.disputed().is_empty() {
+            let path = replay.store.path.display();
+            warn(&format!(
+                "partition {partition} in {path} is known to differ from other replicas"
+            ));
+        }
 
         let is_at_end = log.is_reached_by(&replay);
         let has_gap = match log.end {
@@ -198,12 +206,17 @@ impl<'a> History<'a> {
     }
 }
 
+fn is_untrusted(record: &ReplicaRecord) -> bool {
+    record.trust.needs_snapshot == Some(SnapshotNeed::Untrusted)
+}
+
 /// Returns the best replay, and whether it is fully readable. A replay that reaches the end of the
 /// log is best, even if it takes its rows from several replicas.
 fn best_replay<'a>(log: &MergedLog<'a>) -> (Replay<'a>, bool) {
     let mut behind = Vec::new();
     let mut unreadable = Vec::new();
-    for holder in &log.holders {
+    let has_trusted = log.holders.iter().any(|holder| !is_untrusted(holder.record));
+    for holder in log.holders.iter().filter(|it| !has_trusted || !is_untrusted(it.record)) {
         let replay = Replay::of(holder, log.entries_for(holder));
         match replay.check() {
             Ok(()) if log.is_reached_by(&replay) => return (replay, true),

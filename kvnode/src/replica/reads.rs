@@ -229,6 +229,7 @@ impl LocalStore {
         partition: PartitionId,
         key: &[u8],
     ) -> Result<Cached, Rejection> {
+        replica.gate.check_key(partition, key)?;
         let generation = replica.gate.generation();
         if serve::may_be_locked(self, &replica.gate, (partition, generation), key).await? {
             return Ok(Cached::Miss);

@@ -100,6 +100,12 @@ impl LocalStore {
                 return Ok(ScanResult { unserved: scope.unserved, ..ScanResult::default() });
             }
 
+            // A key that is missing from a disputed range could have any name.
+            if let Some(led) = scope.led.iter().find(|led| !led.replica.gate.disputed().is_empty())
+            {
+                return Err(Rejection::Disputed { partition: led.partition });
+            }
+
             let parts: Arc<[PartitionInfo]> = scope.led.iter().map(LedPartition::part).collect();
             let (point, locked) = self.read_point_with_locks(&scope.led, &parts);
             let arrival = Arc::clone(arrival.get_or_insert_with(|| Arc::clone(&point)));

@@ -314,6 +314,20 @@ impl LocalStore {
         self.replica(partition).is_some_and(same) && replica.gate.generation() == generation
     }
 
+    /// Returns whether a generation may have wrong rows. Disputed rows count only for a linearizable
+    /// read.
+    pub(crate) fn may_be_wrong(
+        &self,
+        (partition, generation): (PartitionId, Generation),
+        is_linearizable: bool,
+    ) -> bool {
+        let groups = self.groups.load();
+        let replica = groups.of_partition(partition).and_then(|group| group.replica.as_ref());
+        replica.is_some_and(|LocalReplica { gate, .. }| {
+            gate.is_distrusted(generation) || (is_linearizable && !gate.disputed().is_empty())
+        })
+    }
+
     /// Reads a row from memory, or else from disk.
     pub(super) async fn read_row(
         &self,

@@ -118,6 +118,9 @@ impl Router {
 
         // The replica may have been removed in the meantime.
         let (point, (record, progress)) = opened.ok_or_else(|| self.no_replica_error(partition))?;
+        if self.store.may_be_wrong((partition, record.generation), request.is_linearizable) {
+            return Err(RequestError::Disputed { partition });
+        }
         let PartitionState { version, offset, transactions, .. } = progress.state;
         let clock_ms = progress.state.wall_ms();
 
@@ -409,7 +412,9 @@ impl Reader {
             send_chunk(&self.store, &self.chunks, &mut chunk)
         })?;
 
-        if is_complete {
+        // Without its end, the client discards the response.
+        let is_linearizable = self.request.is_linearizable;
+        if is_complete && !self.store.may_be_wrong((partition, generation), is_linearizable) {
             backup_format::encode_end(&mut chunk, &digest);
             let _ = send_chunk(&self.store, &self.chunks, &mut chunk);
         }

@@ -220,6 +220,10 @@ impl Reader {
         let replica = self.checked(partition, point.replica(GroupId::of_partition(partition)));
         let (record, progress) =
             replica.flatten().ok_or("the replica is unreadable or has been removed")?;
+        if self.store.may_be_wrong((partition, record.generation), true) {
+            return Err(RequestError::Disputed { partition }.to_string());
+        }
+
         let state = progress.state;
         let log = AppliedLog { last: progress.applied, term_ranges: record.term_ranges };
         head.cursor = Some(

@@ -82,6 +82,9 @@ impl Router {
                 let partition = group.partition().unwrap_or(PartitionId::new(0));
                 RequestError::Locked { partition, is_overdue }
             }
+            RouteError::Rejected(Rejection::Disputed { partition }) => {
+                RequestError::Disputed { partition }
+            }
             RouteError::Rejected(Rejection::DiskFull) => RequestError::DiskFull,
             RouteError::Rejected(Rejection::ReadOnly { until_ms }) => {
                 RequestError::ReadOnly { until_ms }

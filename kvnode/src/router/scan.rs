@@ -373,6 +373,9 @@ impl Router {
                 let Some((partition, is_overdue)) = result.locked else { return Ok(result) };
                 return Err(RequestError::Locked { partition, is_overdue });
             }
+            Ok(Err(Rejection::Disputed { partition })) => {
+                return Err(RequestError::Disputed { partition });
+            }
             Ok(Err(Rejection::Overloaded(cause))) => return Err(RequestError::Overloaded(cause)),
             Err(CallError::NotSent(NotSent::Overloaded)) => {
                 return Err(RequestError::Overloaded(Overload::PeerQueue));

@@ -107,6 +107,12 @@ pub enum RequestError {
         /// switched off.
         until_ms: u64,
     },
+    /// The replicas may have different values of a key, and no majority shows which is right.
+    #[error(
+        "the replicas of partition {partition} differ, so some of its keys are unavailable until an \
+         operator chooses between them"
+    )]
+    Disputed { partition: PartitionId },
     /// The local store could not be read.
     #[error("cannot read from the store: {reason}")]
     Storage { reason: String },
@@ -138,6 +144,7 @@ impl RequestError {
             | Self::RateLimited(_)
             | Self::QuotaExceeded(_)
             | Self::ContentTypeTooLong { .. }
+            | Self::Disputed { .. }
             | Self::DiskFull
             | Self::ReadOnly { .. }
             | Self::Storage { .. }
@@ -196,6 +203,7 @@ impl CallError for RequestError {
             | Self::RateLimited(_)
             | Self::QuotaExceeded(_)
             | Self::ContentTypeTooLong { .. }
+            | Self::Disputed { .. }
             | Self::DiskFull
             | Self::ReadOnly { .. }
             | Self::Storage { .. }

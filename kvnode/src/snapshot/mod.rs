@@ -12,6 +12,7 @@ mod memory;
 mod queues;
 mod rebuild;
 mod receive;
+mod saved_rows;
 mod serve;
 mod stalled;
 mod throttle;
@@ -21,6 +22,7 @@ mod tests;
 
 pub use limits::TransferControl;
 pub(crate) use receive::{ReceiverParts, SnapshotReceiver};
+pub(crate) use saved_rows::report_saved_rows;
 pub(crate) use serve::{ChunkFault, SnapshotSource};
 
 use crate::runtime::threads::Threads;

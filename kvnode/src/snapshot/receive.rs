@@ -34,6 +34,7 @@ use super::limits::{Slots, voter_limits};
 use super::memory::chunk_memory;
 use super::queues::SourceQueues;
 use super::rebuild::Rebuilds;
+use super::saved_rows::Replacement;
 use super::stalled::StalledSources;
 use super::throttle::{Direction, Throttle};
 use crate::core_handle::CoreHandle;
@@ -152,6 +153,8 @@ pub(super) enum ReceiveError {
     DiskFull,
     #[error("cannot determine the free disk space")]
     DiskUnknown(#[source] io::Error),
+    #[error("cannot save the records that the snapshot would replace")]
+    SaveRows(#[source] io::Error),
     #[error("cannot install the snapshot")]
     Install(#[from] InstallError),
     #[error(transparent)]
@@ -171,7 +174,7 @@ impl ReceiveError {
                 TransferFailure::CorruptChunk { chunk: number }
             }
             Self::Install(ref error) if is_out_of_space(error) => TransferFailure::DiskFull,
-            Self::Install(_) | Self::DiskUnknown(_) | Self::NotAPartition => {
+            Self::Install(_) | Self::SaveRows(_) | Self::DiskUnknown(_) | Self::NotAPartition => {
                 TransferFailure::storage(chain(&self))
             }
         }
@@ -318,6 +321,7 @@ impl Fetcher {
         };
 
         let mut claim = self.claims.admit(partition, bytes, &self.parts.threads).await?;
+        let replacement = Replacement { partition, generation, state: manifest.state };
         let database = self.parts.database.clone();
         let begin = move || SnapshotInstaller::begin(&database, manifest, partition, generation);
         let mut installer = self.parts.threads.run(begin).await??;
@@ -345,6 +349,10 @@ impl Fetcher {
         drop(claim);
         let bytes = installer.bytes();
         self.parts.threads.run(move || installer.finish()).await??;
+
+        let ReceiverParts { database, disk, .. } = self.parts.clone();
+        let save = move || replacement.save_differing_rows(&database, &disk);
+        self.parts.threads.run(save).await?.map_err(ReceiveError::SaveRows)?;
         tracing::debug!(%partition, %from, bytes, "copied");
         Ok(())
     }

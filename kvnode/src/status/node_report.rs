@@ -300,7 +300,7 @@ impl Reporter {
     }
 
     pub(super) fn active_alarms(&self, summaries: &[GroupSummary]) -> Vec<AlarmReport> {
-        [self.history_alarms(summaries), self.alarms()].concat()
+        [self.history_alarms(summaries), trust_alarms(summaries), self.alarms()].concat()
     }
 
     /// Returns the alarms for replicas whose logs conflict with their leaders', and for recent
@@ -422,4 +422,30 @@ fn stall_in(alarms: &[AlarmReport]) -> Option<Sickness> {
     let alarm = alarms.iter().find(|it| it.code == AlarmKind::NodeStalled.code())?;
     let stalls = [Stall::Core, Stall::Syncs, Stall::Reads].map(Sickness::Stalled);
     stalls.into_iter().find(|it| alarm.detail.starts_with(&it.to_string()))
+}
+
+/// Returns the alarms for replicas that are known to be wrong, or that may be.
+fn trust_alarms(summaries: &[GroupSummary]) -> Vec<AlarmReport> {
+    let alarm = |kind: AlarmKind, is_affected: fn(&GroupSummary) -> bool, text: &str| {
+        let affected = summaries.iter().filter(|summary| is_affected(summary));
+        let partitions: Vec<_> = affected.filter_map(|summary| summary.group.partition()).collect();
+        (!partitions.is_empty()).then(|| AlarmReport {
+            code: kind.code().to_owned(),
+            detail: format!("{}: {text}", format_partitions(&partitions)),
+        })
+    };
+
+    let untrusted = alarm(
+        AlarmKind::UnreadableData,
+        |summary| summary.needs_snapshot.is_some(),
+        "this node's data may be wrong, and is not served until a snapshot has replaced it",
+    );
+    let disputed = alarm(
+        AlarmKind::ReplicasDiffer,
+        |summary| {
+            summary.role == kvcore::group::Role::Leader && !summary.state.disputed().is_empty()
+        },
+        "requests for the keys that differ are rejected until `kvctl scrub --repair` names the faulty node",
+    );
+    untrusted.into_iter().chain(disputed).collect()
 }

@@ -216,7 +216,9 @@ pub fn append_message(body: &mut Vec<u8>, message: &PeerMessage) {
         PeerMessage::ComparisonRequest { group } => {
             append_value(body, TAG_COMPARISON_REQUEST, group);
         }
-        PeerMessage::ReplicaQuery { group } => append_value(body, TAG_REPLICA_QUERY, group),
+        PeerMessage::ReplicaQuery { group, query } => {
+            append_value(body, TAG_REPLICA_QUERY, &(group, query))
+        }
         PeerMessage::ReplicaState { group, state } => {
             append_value(body, TAG_REPLICA_STATE, &(group, state));
         }
@@ -324,7 +326,10 @@ fn parse_message(tag: u8, group: GroupId, bytes: &[u8]) -> Result<PeerMessage, B
         TAG_COMPARISON_REQUEST => {
             Ok(PeerMessage::ComparisonRequest { group: codec::decode(bytes)? })
         }
-        TAG_REPLICA_QUERY => Ok(PeerMessage::ReplicaQuery { group: codec::decode(bytes)? }),
+        TAG_REPLICA_QUERY => {
+            let (group, query) = codec::decode(bytes)?;
+            Ok(PeerMessage::ReplicaQuery { group, query })
+        }
         TAG_REPLICA_STATE => {
             let (group, state) = codec::decode(bytes)?;
             Ok(PeerMessage::ReplicaState { group, state })

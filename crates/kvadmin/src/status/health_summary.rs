@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
 use kvapi::alarms::AlarmKind;
-use kvcore::report::{OTHER_NODE, RELEASE_TOO_OLD, Reports};
+use kvcore::report::{OTHER_NODE, RELEASE_TOO_OLD, RaftRole, Reports};
 use placement::{Availability, NodeId, NodeState, Zone};
 
 use super::plans::name_of;
@@ -53,6 +53,26 @@ pub fn availability(
         stopped_by_node: named(&partitions.stopped_by_node),
         stopped_by_zone: partitions.stopped_by_zone.clone(),
     }
+}
+
+/// Adds the partitions that reject requests for some keys, because their replicas differ.
+pub fn add_disputes(availability: &mut AvailabilityStatus, reports: &Reports) {
+    let replicas = reports.values().flat_map(|report| &report.replicas);
+    let leaders = replicas.filter(|replica| replica.raft.role == RaftRole::Leader);
+    let disputed = leaders.filter(|leader| leader.raft.has_disputed_keys).count();
+    if disputed == 0 {
+        return;
+    }
+
+    let partitions = count(u32::try_from(disputed).unwrap_or(u32::MAX), "partition");
+    let keys = format!("some keys of {partitions}, whose replicas differ");
+    availability.now = match availability.is_full {
+        true => keys,
+        false => format!("{}; {keys}", availability.now),
+    };
+    availability.at_risk =
+        format!("the data of {partitions}: a failure may destroy the only correct replica");
+    availability.is_full = false;
 }
 
 /// Whether a node is reported as down. Evicted nodes are not, nor is a node that has just

@@ -17,6 +17,8 @@ pub struct SurvivingReplica {
     pub is_voter: bool,
     /// Whether the replica was set aside because its history diverges from its group's.
     pub is_set_aside: bool,
+    /// Whether the replica's data may be wrong.
+    pub needs_snapshot: bool,
 }
 
 impl SurvivingReplica {
@@ -28,11 +30,17 @@ impl SurvivingReplica {
     }
 
     /// Returns a sort key that is greater for a more advanced replica: a later term, then a longer
-    /// log. A replica that was set aside ranks lowest. Returns `None` for a replica that is waiting
-    /// for its first snapshot.
+    /// log, then trusted data. A replica that was set aside ranks lowest. Returns `None` for a replica
+    /// that is waiting for its first snapshot.
     #[must_use]
     pub fn rank(&self) -> Option<impl Ord + use<>> {
-        let rank = (!self.is_set_aside, self.last.term, self.last.index, self.is_voter);
+        let rank = (
+            !self.is_set_aside,
+            self.last.term,
+            self.last.index,
+            !self.needs_snapshot,
+            self.is_voter,
+        );
         (self.applied > LogIndex(0)).then_some(rank)
     }
 }
@@ -132,6 +140,7 @@ mod tests {
                 last,
                 is_voter: true,
                 is_set_aside: false,
+                needs_snapshot: false,
             }
             .rank()
         };

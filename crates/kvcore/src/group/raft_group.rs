@@ -18,7 +18,7 @@ use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Term};
 use crate::partition::EntryTime;
 use crate::read_gate::ReadGate;
 use crate::settings::{BEHIND_BYTES, Settings};
-use crate::storage::{BootReplica, StoreError, WriteOp};
+use crate::storage::{BootReplica, SnapshotNeed, StoreError, WriteOp};
 use crate::time::Time;
 
 /// The highest owner rank with its own election timeout range. Higher ranks share this range.
@@ -128,7 +128,13 @@ impl RaftGroup {
         gate.note_commit(progress.commit);
         gate.locks().note_replaced(&progress.state.transactions, progress.applied.index);
         gate.locks().note_written(&progress.state.transactions);
-        if raw.store().record.is_set_aside {
+        gate.note_disputed(progress.state.disputed());
+        let health = match raw.store().record.trust.needs_snapshot {
+            Some(SnapshotNeed::Untrusted) => DataHealth::Damaged(Damage::Untrusted),
+            Some(SnapshotNeed::Discard(_)) => DataHealth::Damaged(Damage::Unreadable),
+            None => DataHealth::Healthy,
+        };
+        if raw.store().record.is_set_aside || health != DataHealth::Healthy {
             gate.close();
         }
 
@@ -140,7 +146,7 @@ impl RaftGroup {
             record_dirty: false,
             progress_dirty: false,
             proposed_time: None,
-            health: DataHealth::Healthy,
+            health,
             senders: BTreeMap::new(),
             alive_until: BTreeMap::new(),
         }
@@ -170,6 +176,17 @@ impl RaftGroup {
     pub fn mark_damaged(&mut self, damage: Damage) {
         self.health = DataHealth::Damaged(self.damage().map_or(damage, |known| known.max(damage)));
         self.gate.close();
+    }
+
+    /// Returns why this replica must not serve before it has installed a snapshot, also after a restart.
+    pub fn snapshot_need(&self) -> Option<SnapshotNeed> {
+        self.log().record.trust.needs_snapshot
+    }
+
+    pub fn set_snapshot_need<R>(&mut self, need: Option<SnapshotNeed>, turn: &mut Turn<'_, R>) {
+        self.raw.mut_store().record.trust.needs_snapshot = need;
+        self.record_dirty = true;
+        turn.sync_needed = true;
     }
 
     pub fn gate(&self) -> Arc<ReadGate> {

@@ -311,14 +311,12 @@ impl<R> Parts<R> {
                     it.verifier.comparison_requested(&it.raft, from);
                 }
             }
-            PeerMessage::ReplicaQuery { group } => {
+            PeerMessage::ReplicaQuery { group, query } => {
                 let node = self.shard.host.node;
                 if self.shard.host.may_communicate(from)
-                    && let Some(replica) = self.host(group).replicas.get(group)
+                    && let Some(replica) = self.touch(group)
                 {
-                    let state = Box::new(replica.state(node));
-                    let message = PeerMessage::ReplicaState { group, state };
-                    turn.effects.push(Effect::Send { to: from, message });
+                    replica.surveyed(node, from, query, turn);
                 }
             }
             PeerMessage::ReplicaState { group, state } => {

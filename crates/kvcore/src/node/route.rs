@@ -96,7 +96,7 @@ impl Shards {
             | PeerMessage::DigestQuery { group, .. }
             | PeerMessage::DigestGone { group, .. }
             | PeerMessage::ComparisonRequest { group }
-            | PeerMessage::ReplicaQuery { group }
+            | PeerMessage::ReplicaQuery { group, .. }
             | PeerMessage::ReplicaState { group, .. }
             | PeerMessage::Destroy { group, .. }
             | PeerMessage::Destroyed { group, .. }

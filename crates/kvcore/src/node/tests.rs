@@ -593,28 +593,32 @@ fn a_scrub_detects_a_lost_record_and_the_next_leader_still_reports_it() {
     trio.run_until("the value", |trio| trio.value(wrong, PARTITION, b"k"));
     trio.drop_record(wrong, PARTITION, b"k");
     request_scrub(&mut trio);
-    let found = |trio: &Trio, number: usize| {
-        let difference = trio.summary(number, group())?.difference?;
-        (difference.matching.len() == 2).then_some(difference.matching)
-    };
-    let matching = trio.run_until("the difference", |trio| found(trio, leader));
+    let found = trio.run_until("the difference", |trio| trio.summary(leader, group())?.difference);
     let right = vec![node_id(leader), node_id((leader + 2) % 3)];
     let sorted = |mut nodes: Vec<NodeId>| {
         nodes.sort();
         nodes
     };
-    let matching: Vec<_> = matching.into_iter().map(sorted).collect();
+    let matching: Vec<_> = found.matching.iter().cloned().map(sorted).collect();
     assert_eq!(matching, [sorted(right), vec![node_id(wrong)]]);
+    assert_eq!(found.outvoted, [node_id(wrong)]);
+
+    // This harness transfers no snapshots, so the replica stays out of service.
+    let is_closed = |trio: &Trio| {
+        let summary = trio.summary(wrong, group())?;
+        (summary.is_damaged && trio.gate(wrong, group()).read_index().is_none()).then_some(())
+    };
+    trio.run_until("the outvoted replica to stop", is_closed);
+    (0..10).for_each(|_| trio.step());
+    trio.stop(wrong);
+    trio.start(wrong);
+    trio.step();
+    assert!(is_closed(&trio).is_some(), "a restart must not clear the verdict");
 
     trio.stop(leader);
-    let next = trio.run_until("another leader", |trio| trio.leader(group()));
-    assert_ne!(next, leader);
+    let next = (leader + 2) % 3;
     let known = trio.run_until("the new leader to report the difference", |trio| {
         trio.summary(next, group())?.difference
     });
-    assert!(known.matching.is_empty(), "a comparison needs all replicas: {known:?}");
-    trio.start(leader);
-    trio.run_until("the current leader's comparison", |trio| {
-        (0..3).find_map(|number| found(trio, number))
-    });
+    assert_eq!(known, found);
 }

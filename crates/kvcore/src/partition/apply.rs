@@ -91,7 +91,12 @@ fn apply_command<R: Records>(
         Command::Truncate { through } => Ok(WriteOutcome::Truncate(through)),
         Command::Verify => Ok(WriteOutcome::Verify),
         Command::Scrub => Ok(WriteOutcome::Scrub),
-        Command::RecordComparison { differ } => Ok(WriteOutcome::Compared { differ }),
+        Command::RecordComparison { differ, verdict } => {
+            if let Some(verdict) = &verdict {
+                state.dispute = verdict.difference.is_some().then_some(verdict.disputed);
+            }
+            Ok(WriteOutcome::Compared { differ, verdict })
+        }
         Command::Write(write) => apply_write(state, records, write),
         Command::Batch(writes) => {
             let row = match writes.first() {

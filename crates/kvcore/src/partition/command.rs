@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::clock::{EntryTime, TimeBase};
 use super::record::RecordHead;
 use super::transaction::TransactionCommand;
+use super::verdict::Verdict;
 use super::write::{Action, IdempotencyKey, Write, short_content_type};
 use crate::codec::{self, DecodeError, Since};
 use crate::ids::{LogIndex, Version};
@@ -110,6 +111,8 @@ pub enum Command {
     RecordComparison {
         /// Whether the replicas differ.
         differ: bool,
+        #[serde(with = "Since::<19>")]
+        verdict: Option<Box<Verdict>>,
     },
     /// A write that `Put` and `Delete` cannot express. Since feature level 3.
     Write(Write),
@@ -497,6 +500,7 @@ impl Command {
             {
                 Level::ABSOLUTE_EXPIRY
             }
+            Self::RecordComparison { verdict: Some(_), .. } => Level::VERDICTS,
             Self::Scrub | Self::RecordComparison { .. } => Level::SCRUBS,
             Self::Write(_) | Self::Batch(_) | Self::Expire { .. } | Self::Tick => {
                 Level::TTL_AND_BATCHES

@@ -96,12 +96,21 @@ fn feed_state(hasher: &mut Xxh3, state: &PartitionState) {
     if state.discards != 0 {
         hasher.update(&state.discards.to_le_bytes());
     }
+    if let Some(disputed) = &state.dispute {
+        hasher.update(&codec::encode(disputed));
+    }
 }
 
 /// The number of sub-ranges with their own checksums: enough to locate a difference, and few enough
 /// to send with every verification.
 pub const SUB_RANGES: usize = 64;
 const SUB_RANGE_BITS: u8 = 6;
+
+/// Returns the number of the sub-range that a key belongs to.
+pub(super) fn sub_range_of(key: &[u8], partition_bits: u8) -> usize {
+    let within = key_hash(key).unbounded_shl(partition_bits.into());
+    usize::from((within >> (64 - SUB_RANGE_BITS)) as u8)
+}
 
 /// A partition's digest with the checksums of its sub-ranges.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -216,9 +225,7 @@ impl PartitionDigestBuilder {
 
     /// Adds the next record in its stored encoding.
     pub fn add(&mut self, key: &[u8], record: &[u8]) {
-        let within = key_hash(key) << self.bits.get();
-        let number = usize::from((within >> (64 - SUB_RANGE_BITS)) as u8);
-        feed(&mut self.ranges[number], key, record);
+        feed(&mut self.ranges[sub_range_of(key, self.bits.get())], key, record);
     }
 
     /// Adds the next system row. System rows follow all records, in key order.

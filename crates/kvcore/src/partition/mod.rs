@@ -27,6 +27,7 @@ mod staged;
 mod state;
 pub mod system;
 pub mod transaction;
+mod verdict;
 mod write;
 
 pub use apply::apply;
@@ -49,6 +50,7 @@ pub use record::{Record, RecordError, RecordHead};
 pub(crate) use recount::Recount;
 pub use rows::Records;
 pub use state::PartitionState;
+pub use verdict::{Difference, RangeSet, Verdict};
 pub use write::{
     Action, IdempotencyError, IdempotencyKey, Lifetime, StoredResult, Write, WriteResult,
 };

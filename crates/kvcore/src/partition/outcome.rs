@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::transaction::{Blocker, TransactionOutcome};
+use super::verdict::Verdict;
 use super::write::{IdempotencyError, StoredResult, WriteResult};
+use crate::codec::Since;
 use crate::ids::{LogIndex, Version};
 
 /// The result of applying a command, which is returned to its proposer.
@@ -26,6 +28,8 @@ pub enum WriteOutcome {
     Compared {
         /// Whether the replicas differ.
         differ: bool,
+        #[serde(with = "Since::<19>")]
+        verdict: Option<Box<Verdict>>,
     },
     /// The result of a `Command::Write` or `Command::Batch`. Since feature level 3.
     Completed {

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::clock::{ClockOffset, EntryTime, TimeBase};
 use super::events::Events;
 use super::transaction::TransactionState;
+use super::verdict::RangeSet;
 use crate::clocks::JITTER_MS;
 use crate::codec::Since;
 use crate::ids::{COUNTER_MAX, Version};
@@ -43,6 +44,10 @@ pub struct PartitionState {
     /// different counts differ even at the same index.
     #[serde(with = "Since::<18>")]
     pub discards: u32,
+    /// Present while the replicas are known to differ. It has the keys that are not served, which are none
+    /// if a majority shows the right values.
+    #[serde(with = "Since::<19>")]
+    pub dispute: Option<RangeSet>,
 }
 
 impl PartitionState {
@@ -96,6 +101,12 @@ impl PartitionState {
     #[must_use]
     pub fn read_only_until(&self, clock_ms: u64) -> Option<u64> {
         (self.read_only_until_ms > clock_ms).then(|| self.offset.to_wall(self.read_only_until_ms))
+    }
+
+    /// Returns the keys that are not served until an operator chooses between the replicas.
+    #[must_use]
+    pub fn disputed(&self) -> RangeSet {
+        self.dispute.unwrap_or_default()
     }
 
     /// Returns whether all counters are far from overflowing. Used to validate snapshots from other

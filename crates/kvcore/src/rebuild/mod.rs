@@ -19,9 +19,31 @@ use serde::{Deserialize, Serialize};
 pub use self::merge::Merge;
 pub use self::overlay::Overlay;
 pub use self::rows::{Page, RowKey, RowQuery, RowRange};
+use crate::codec::Since;
 use crate::configuration::{Configuration, Member};
-use crate::ids::{Generation, LogIndex};
+use crate::ids::{Generation, LogIndex, ReplicaId};
 use crate::partition::PartitionState;
+
+/// A damaged replica's request for the state of another member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SurveyQuery {
+    /// The response repeats it. It changes whenever responses to earlier queries must not count.
+    #[serde(with = "Since::<19>")]
+    pub tag: u64,
+    /// Asks the member to promise that it will wait for a snapshot.
+    #[serde(with = "Since::<19>")]
+    pub discard: Option<DiscardIntent>,
+}
+
+/// The state of a replica that is about to discard rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiscardIntent {
+    pub discarder: ReplicaId,
+    pub applied: LogIndex,
+    pub discards: u32,
+    /// The last entry that was truncated from its log.
+    pub truncated: LogIndex,
+}
 
 /// A replica's response to a survey.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +55,12 @@ pub struct ReplicaState {
     pub last: LogIndex,
     /// The partition's metadata at `applied`.
     pub state: PartitionState,
+    /// The tag of the query.
+    #[serde(with = "Since::<19>")]
+    pub tag: u64,
+    /// This replica if it is about to discard rows, or else the replica that has its promise.
+    #[serde(with = "Since::<19>")]
+    pub discarder: Option<ReplicaId>,
 }
 
 /// What a replica knows about its data. Variants are encoded by position.
@@ -162,13 +190,14 @@ pub fn may_discard(
     configuration: &Configuration,
     evicted: &[NodeId],
 ) -> bool {
-    let needs_snapshot = |other: &ReplicaState| match other.data {
-        DataState::Healthy => other.last < truncated,
-        DataState::Damaged => {
-            (other.state.discards, other.applied) <= (own.state.discards, own.applied)
-        }
-        DataState::Untrusted => true,
+    let intent = DiscardIntent {
+        discarder: own.source.member.replica,
+        applied: own.applied,
+        discards: own.state.discards,
+        truncated,
     };
+    let needs_snapshot =
+        |other: &ReplicaState| other.last == LogIndex(0) || would_miss(other, &intent);
     let is_accounted_for = |member: &Member| {
         let state = others.iter().find(|other| other.source.member == *member);
         state.map_or(evicted.contains(&member.node), needs_snapshot)
@@ -176,4 +205,26 @@ pub fn may_discard(
 
     let mut members = configuration.members.iter();
     members.all(|member| *member == own.source.member || is_accounted_for(member))
+}
+
+/// Returns whether a replica with data could only follow a discarder by a snapshot.
+#[must_use]
+pub fn would_miss(replica: &ReplicaState, intent: &DiscardIntent) -> bool {
+    match replica.data {
+        DataState::Healthy => (LogIndex(1)..intent.truncated).contains(&replica.last),
+        DataState::Damaged => {
+            (replica.state.discards, replica.applied) <= (intent.discards, intent.applied)
+        }
+        DataState::Untrusted => true,
+    }
+}
+
+/// Returns whether all `others` will still need a snapshot after a restart.
+#[must_use]
+pub fn have_promised(own: &ReplicaState, others: &[ReplicaState]) -> bool {
+    others.iter().all(|other| {
+        other.discarder == Some(own.source.member.replica)
+            || other.data == DataState::Untrusted
+            || other.last == LogIndex(0)
+    })
 }

@@ -16,7 +16,15 @@ fn source(number: u64) -> Source {
 fn state(number: u64, data: DataState, applied: u64) -> ReplicaState {
     let applied = LogIndex(applied);
     let state = PartitionState::default();
-    ReplicaState { source: source(number), data, applied, last: applied, state }
+    ReplicaState {
+        source: source(number),
+        data,
+        applied,
+        last: applied,
+        state,
+        tag: 0,
+        discarder: None,
+    }
 }
 
 /// Three voters, and the learner 4.

@@ -375,6 +375,7 @@ impl<'a, N: Network, A: Ticket> Routing<'a, N, A> {
             Rejection::Overloaded(_)
             | Rejection::Throttled(_)
             | Rejection::Locked { .. }
+            | Rejection::Disputed { .. }
             | Rejection::DiskFull
             | Rejection::ReadOnly { .. }
             | Rejection::Storage { .. }

@@ -179,6 +179,7 @@ pub fn replica_record(generation: u64) -> ReplicaRecord {
         copied_from: None,
         needs_comparison: false,
         is_log_in_doubt: false,
+        trust: kvcore::storage::Trust::default(),
     }
 }
 

@@ -461,7 +461,7 @@ fn a_difference_stays_on_record_when_only_some_replicas_are_compared_for_a_move(
     cluster.world.kill(absent, FOREVER / 2);
     cluster.run(5 * SECONDS);
     // Record a digest mismatch, as an earlier leader would have.
-    let command = Command::RecordComparison { differ: true };
+    let command = Command::RecordComparison { differ: true, verdict: None };
     let noted = cluster.submit(leader, |reply| Event::write(PARTITION, command, reply));
     cluster.await_response(noted);
     cluster.hold(Some(Hold::At(Step::Verified)));

@@ -136,6 +136,7 @@ impl Replica<'_> {
             copied_from: None,
             needs_comparison: false,
             is_log_in_doubt: false,
+            trust: kvcore::storage::Trust::default(),
         };
         let (commit, state) = (applied.index, PartitionState::default());
         let progress = Progress { term, vote: replica, commit, applied, state, log_bytes: 0 };

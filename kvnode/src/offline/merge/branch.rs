@@ -76,6 +76,7 @@ mod tests {
             copied_from: None,
             needs_comparison: false,
             is_log_in_doubt: false,
+            trust: kvcore::storage::Trust::default(),
         }
     }
 

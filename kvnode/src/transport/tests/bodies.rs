@@ -76,7 +76,7 @@ fn messages() -> Vec<PeerMessage> {
         snapshot_progress(),
         PeerMessage::DigestQuery { group: GroupId::from_raw(9), index: LogIndex(7) },
         PeerMessage::ComparisonRequest { group: GroupId::from_raw(9) },
-        PeerMessage::ReplicaQuery { group: GroupId::from_raw(9) },
+        PeerMessage::ReplicaQuery { group: GroupId::from_raw(9), query: Default::default() },
         PeerMessage::DigestGone {
             group: GroupId::from_raw(9),
             replica: ReplicaId(6),

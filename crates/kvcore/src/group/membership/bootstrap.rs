@@ -3,7 +3,7 @@
 use crate::configuration::Configuration;
 use crate::ids::{Generation, LogIndex, LogPosition, ReplicaId, Term, Version};
 use crate::partition::PartitionState;
-use crate::storage::{Comparison, Progress, ReplicaRecord};
+use crate::storage::{Comparison, Progress, ReplicaRecord, Trust};
 
 /// The first position of every group's log. A group starts from a synthetic snapshot at this
 /// position, so a replica that is added later also needs a snapshot, from which it learns the
@@ -51,6 +51,7 @@ impl ReplicaInit {
             copied_from: None,
             needs_comparison: false,
             is_log_in_doubt: false,
+            trust: Trust::default(),
         };
 
         let progress = Progress {

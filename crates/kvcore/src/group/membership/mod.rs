@@ -3,6 +3,7 @@
 pub(super) mod bootstrap;
 pub(super) mod conf_change;
 mod digests;
+mod majority;
 mod own_digest;
 pub(super) mod stall;
 pub(super) mod verify;

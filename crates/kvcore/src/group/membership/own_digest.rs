@@ -11,7 +11,7 @@ use placement::NodeId;
 use crate::event::Effect;
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
-use crate::ids::{Generation, LogIndex};
+use crate::ids::{Generation, LogIndex, Version};
 use crate::level::Level;
 use crate::message::{DigestOrigin, PeerMessage};
 use crate::partition::PartitionDigest;
@@ -35,6 +35,8 @@ pub(super) struct OwnDigest {
     pub is_compared: bool,
     generation: Generation,
     copied_from: Option<NodeId>,
+    is_independent: bool,
+    version: Version,
     /// The time of the last scrub command that the node knew when it began to read.
     scrub_requested_ms: u64,
 }
@@ -64,6 +66,8 @@ impl OwnDigest {
             is_compared: false,
             generation,
             copied_from: raft.log().record.copied_from,
+            is_independent: raft.log().record.is_independent(),
+            version: raft.log().progress.state.version,
             scrub_requested_ms: scrub_requested_ms(turn),
         }
     }
@@ -90,6 +94,8 @@ impl OwnDigest {
         DigestOrigin {
             generation: (level >= Level::GATE_REUSE).then_some(self.generation),
             copied_from: self.copied_from.filter(|_| level >= Level::DAMAGE_REPORTS),
+            is_independent: self.is_independent && level >= Level::VERDICTS,
+            version: if level >= Level::VERDICTS { self.version } else { Version::default() },
         }
     }
 

@@ -5,6 +5,7 @@
 //! own. A comparison runs for the checksum gate of a move, and periodically for all voters as the
 //! scrub. An interrupted comparison [resumes](resume) without reading the data again.
 
+mod conclude;
 mod resume;
 mod scrub;
 
@@ -13,22 +14,21 @@ use std::time::Duration;
 
 use migration::{ComparisonRoles, Installation, Verification};
 use placement::NodeId;
-use serde::{Deserialize, Serialize};
 
-use super::digests::{PendingComparison, compare, culprit, matching};
+use super::digests::PendingComparison;
 use super::own_digest::{OwnDigest, Purpose};
 use crate::configuration::Member;
-use crate::event::{Alarm, Effect};
 use crate::group::raft_group::RaftGroup;
 use crate::group::replication::leadership::Leadership;
 use crate::group::turn::Turn;
-use crate::group::write::proposals::{GroupCommand, Outcomes};
+use crate::group::write::proposals::Outcomes;
 use crate::group::write::propose::Proposer;
 use crate::ids::{LogIndex, ReplicaId};
 use crate::level::Level;
 use crate::message::DigestOrigin;
-use crate::partition::{Command, EntryPayload, PartitionDigest, WriteOutcome};
-use crate::storage::Comparison;
+use crate::partition::{
+    Command, Difference, EntryPayload, PartitionDigest, RangeSet, WriteOutcome,
+};
 use crate::time::Time;
 
 /// The comparison timeout is doubled at most this many times. That gives over three days, which is
@@ -40,13 +40,8 @@ const SLOWDOWN_MAX: u32 = 16;
 /// A departing replica may take this many times as long as all others. Its digest only saves a rollback
 /// from comparing again.
 const DEPARTING_SLOWDOWN_MAX: u32 = 4;
-/// The range that is reported until a new leader has compared the replicas itself.
-const UNKNOWN_RANGE: &str = "unknown: the replicas are being compared again";
 /// The initial timeout of a scrub, which reads the data at a limited rate.
 const SCRUB_TIMEOUT: Duration = Duration::from_secs(600);
-/// Replicas that differ are compared again after this time, because an operator may have replaced
-/// some of them, or the result may be outdated.
-const DIFFERENCE_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// The comparison state of one replica.
 #[derive(Debug, Default)]
@@ -64,6 +59,11 @@ pub(crate) struct Verifier {
     scrubbed_ms: u64,
     /// The difference that this leader last found, and when to compare again.
     difference: Option<(Difference, Time)>,
+    /// The difference in the last verdict that this replica has applied.
+    logged: Option<Difference>,
+    /// Present while a verdict of this replica against some replica is not in the log. It has the keys
+    /// that this replica must not serve meanwhile.
+    unlogged: Option<RangeSet>,
     /// Whether a voter has asked this leader for a scrub.
     is_requested: bool,
     /// When a follower may repeat that request, or a leader a scrub that could not read all data.
@@ -79,15 +79,6 @@ pub(crate) struct Verifier {
 struct Boundary {
     index: LogIndex,
     purpose: Purpose,
-}
-
-/// How the replicas of a partition differ.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Difference {
-    /// The first part of the data that differs.
-    pub range: String,
-    /// The nodes, grouped by equal digest. The leader's set comes first.
-    pub matching: Vec<Vec<NodeId>>,
 }
 
 impl Verifier {
@@ -167,6 +158,7 @@ impl Verifier {
         self.pending.is_none()
             && self.boundary.is_none()
             && self.difference.is_none()
+            && self.unlogged.is_none()
             && !self.is_requested
             && !self.own.as_ref().is_some_and(OwnDigest::is_computing)
     }
@@ -181,18 +173,8 @@ impl Verifier {
                 self.boundary = Some(Boundary { index, purpose: Purpose::Move });
             } else if *outcome == WriteOutcome::Scrub {
                 self.boundary = Some(Boundary { index, purpose: Purpose::Scrub });
-            } else if let WriteOutcome::Compared { differ } = *outcome {
-                // No later leader may pass this scrub off as a new one.
-                let scrub = self.own.as_mut().filter(|own| own.purpose == Purpose::Scrub);
-                if let Some(own) = scrub.filter(|own| !own.is_computing()) {
-                    own.is_compared = true;
-                }
-
-                let log = raft.raw.mut_store();
-                log.record.compared = Comparison { at_ms: log.progress.state.wall_ms(), differ };
-                log.record.needs_comparison = false;
-                log.record.copied_from.take_if(|_| !differ);
-                raft.record_dirty = true;
+            } else if let WriteOutcome::Compared { differ, verdict } = outcome {
+                self.note_compared(raft, *differ, verdict.as_deref());
             }
         }
     }
@@ -446,81 +428,6 @@ impl Verifier {
 
         if pending.missing(own).is_empty() {
             self.conclude(raft, proposer, turn);
-        }
-    }
-
-    /// Ends the pending comparison with the digests that have arrived.
-    fn conclude<R>(
-        &mut self,
-        raft: &RaftGroup,
-        proposer: &mut Proposer<R>,
-        turn: &mut Turn<'_, R>,
-    ) {
-        let mut pending = self.pending.take().expect("a comparison is pending");
-        pending.replicas.retain(|it| pending.digests.contains_key(&it.replica));
-        if let Some(own) = self.own.as_mut().filter(|own| own.index == pending.index) {
-            own.is_compared = true;
-        }
-        self.late = None;
-        self.timeouts = 0;
-        self.is_requested &= !pending.is_scrub();
-        self.scrubbed_ms = self.scrubbed_ms.max(pending.scrub_due_ms.unwrap_or_default());
-
-        let found = compare(raft, &pending);
-        let voters = &raft.configuration().voters;
-        let is_complete = voters.iter().all(|voter| pending.digests.contains_key(voter));
-        match &found {
-            Verification::Differs { range, .. } => {
-                let group = raft.group;
-                let node = culprit(raft, &pending, turn.level);
-                let range = range.clone();
-                let difference =
-                    Difference { range: range.clone(), matching: matching(raft, &pending) };
-                self.difference = Some((difference, turn.now + DIFFERENCE_AGE_MAX));
-                turn.effects.push(Effect::Alarm(Alarm::ReplicasDiffer { group, node, range }));
-            }
-            Verification::Agreed { .. } if is_complete => {
-                self.resolve_difference(raft, turn);
-                self.clear_mismatch();
-            }
-            // Voters outside this comparison may still differ.
-            Verification::Agreed { .. } => {}
-        }
-
-        let compared = raft.log().record.compared;
-        let differ = self.difference.is_some() || (compared.differ && !is_complete);
-        // A replica that started from a snapshot has no record of earlier comparisons, so `at_ms`
-        // is 0.
-        let needs_update =
-            pending.is_scrub() || differ != compared.differ || (is_complete && compared.at_ms == 0);
-        if needs_update && turn.level >= Level::SCRUBS {
-            proposer.submit(
-                raft,
-                GroupCommand::Partition(Command::RecordComparison { differ }),
-                None,
-                turn,
-            );
-        }
-
-        if !pending.is_scrub() {
-            self.last = Some(found);
-        }
-    }
-
-    /// Returns how the replicas differ, if this replica leads.
-    pub fn difference(&self, raft: &RaftGroup) -> Option<Difference> {
-        match &self.difference {
-            Some((difference, _)) => Some(difference.clone()),
-            None if raft.is_leader() && raft.log().record.compared.differ => {
-                Some(Difference { range: UNKNOWN_RANGE.to_owned(), matching: Vec::new() })
-            }
-            None => None,
-        }
-    }
-
-    fn resolve_difference<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
-        if self.difference.take().is_some() {
-            turn.effects.push(Effect::DifferenceCleared { group: raft.group });
         }
     }
 }

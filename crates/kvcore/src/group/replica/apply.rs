@@ -80,6 +80,9 @@ impl<R> Replica<R> {
             if outcomes.starts_scrub() {
                 self.offers.note_scrub(&self.raft);
             }
+            for verdict in outcomes.verdicts() {
+                self.accept_verdict(verdict, turn);
+            }
 
             if !self.raft.configuration().contains(self.raft.id) {
                 self.is_removed = !turn.faults.removed_replica_votes();

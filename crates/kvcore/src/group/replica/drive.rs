@@ -240,6 +240,7 @@ impl<R> Replica<R> {
             self.raft.gate.close();
             return;
         }
+        self.raft.gate.note_disputed(self.verifier.disputed(&self.raft));
         let log = self.raft.log();
         let has_new_events = log.progress.state.events.are_kept()
             && self.raft.gate.applied() != log.progress.applied.index;

@@ -6,6 +6,7 @@
 //! `Ready`, send, and apply.
 
 mod apply;
+mod discard;
 mod drive;
 mod input;
 mod output;
@@ -47,7 +48,7 @@ use crate::partition::KeyEvent;
 use crate::partition::transaction::CutId;
 use crate::read_gate::ReadGate;
 use crate::snapshot::BuiltSnapshot;
-use crate::storage::{BootReplica, Progress, ReplicaRecord};
+use crate::storage::{BootReplica, Progress, ReplicaRecord, Trust};
 use crate::time::Time;
 
 /// One replica of a group.
@@ -172,6 +173,7 @@ impl<R> Replica<R> {
                 replica: member.replica,
                 configuration,
                 is_set_aside: false,
+                trust: Trust { needs_snapshot: None, ..log.record.trust },
                 ..log.record.clone()
             },
             progress: Progress { vote: ReplicaId(0), ..log.progress },
@@ -191,7 +193,10 @@ impl<R> Replica<R> {
 
     /// Returns whether the group needs to be driven.
     pub fn wants_turn(&self) -> bool {
-        self.proposer.has_waiting() || self.reads.awaits_time() || self.raft.raw.has_ready()
+        self.proposer.has_waiting()
+            || self.reads.awaits_time()
+            || self.raft.raw.has_ready()
+            || self.rebuilder.is_syncing()
     }
 
     /// Returns whether the replica has applied its own removal.

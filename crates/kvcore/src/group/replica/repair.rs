@@ -11,8 +11,9 @@ use crate::group::raft_group::Damage;
 use crate::group::turn::Turn;
 use crate::ids::{Generation, LogIndex};
 use crate::level::Level;
+use crate::partition::Verdict;
 use crate::rebuild::{self, DataState, Rebuilt, ReplicaState, Source};
-use crate::storage::StoreError;
+use crate::storage::{SnapshotNeed, StoreError};
 
 impl<R> Replica<R> {
     /// Raises an alarm for unreadable data, and starts to replace the data.
@@ -22,18 +23,33 @@ impl<R> Replica<R> {
         self.rebuilder.has_failed_reads |= !self.raft.is_damaged();
     }
 
-    /// Lets a rebuild discard the rows that no replica can read. A sole voter stops serving for that.
-    pub fn discard_unreadable(&mut self, evicted: Vec<NodeId>, turn: &mut Turn<'_, R>) {
-        if self.rebuilder.has_failed_reads {
-            self.stop_serving(Damage::Unreadable, turn);
-        }
-        self.rebuilder.allow_discard(evicted);
-    }
-
     /// Starts to replace all data with a snapshot, because even the readable rows may be wrong.
     pub fn distrust_data(&mut self, turn: &mut Turn<'_, R>) {
         self.rebuilder.cancel(&self.raft, turn);
         self.replace_data(Damage::Untrusted, turn);
+        if self.raft.damage() != Some(Damage::Untrusted) {
+            return;
+        }
+
+        self.raft.gate.note_distrusted(self.raft.log().record.generation);
+        // A replica can apply a verdict before its node's view has the level.
+        if turn.level >= Level::DURABLE_DISTRUST || self.raft.log().progress.state.dispute.is_some()
+        {
+            self.raft.set_snapshot_need(Some(SnapshotNeed::Untrusted), turn);
+        }
+    }
+
+    /// Acts on an applied verdict.
+    pub(super) fn accept_verdict(&mut self, verdict: &Verdict, turn: &mut Turn<'_, R>) {
+        let mut outvoted = verdict.difference.iter().flat_map(|difference| &difference.outvoted);
+        let node = self.raft.configuration().node_of(self.raft.id);
+        if outvoted.any(|outvoted| Some(*outvoted) == node) {
+            turn.effects.push(Effect::Outvoted { group: self.raft.group });
+            self.distrust_data(turn);
+        } else if !verdict.disputed.is_empty() {
+            // Their routers submit these commands again, and they are then checked.
+            self.proposer.reject_waiting(&self.raft, turn);
+        }
     }
 
     /// A sole voter keeps serving, because no other replica has the data.
@@ -49,7 +65,7 @@ impl<R> Replica<R> {
         self.stop_serving(Damage::BlocksApply, turn);
     }
 
-    fn stop_serving(&mut self, damage: Damage, turn: &mut Turn<'_, R>) {
+    pub(super) fn stop_serving(&mut self, damage: Damage, turn: &mut Turn<'_, R>) {
         self.raft.mark_damaged(damage);
         self.proposer.reject_waiting(&self.raft, turn);
         self.reads.reject(&self.raft, turn);
@@ -67,7 +83,7 @@ impl<R> Replica<R> {
 
     /// Advances the repair of a damaged replica.
     pub(super) fn repair(&mut self, turn: &mut Turn<'_, R>) {
-        if !self.raft.is_damaged() {
+        if !self.raft.is_damaged() || self.rebuilder.is_syncing() {
             return;
         }
 
@@ -79,6 +95,7 @@ impl<R> Replica<R> {
             self.rebuilder.is_request_futile = self.is_request_futile(&others);
             let damaged = others.iter().filter(|other| other.data != DataState::Healthy);
             self.rebuilder.damaged = damaged.map(|other| other.source.member.replica).collect();
+            self.review_promise(&others, turn);
             self.rebuild_if_needed(&others, turn);
         }
 
@@ -102,6 +119,7 @@ impl<R> Replica<R> {
         let own = self.raft.configuration().node_of(self.raft.id).map(|node| self.state(node));
         let Some(own) = own.filter(|own| own.data == DataState::Damaged) else { return };
         if !self.rebuilder.is_attempt_due(turn.now)
+            || self.raft.snapshot_need().is_some()
             || self.incoming.is_repair_delayed(turn.now)
             || self.machine.is_parked()
         {
@@ -135,6 +153,8 @@ impl<R> Replica<R> {
             applied: log.progress.applied.index,
             last: log.last(),
             state: log.progress.state,
+            tag: 0,
+            discarder: self.discarder(),
         }
     }
 
@@ -152,8 +172,13 @@ impl<R> Replica<R> {
 
     /// Switches to the generation of a finished rebuild. The log and the Raft role stay as they are.
     pub(super) fn finish_rebuild(&mut self, turn: &mut Turn<'_, R>) -> Result<(), StoreError> {
+        if self.rebuilder.take_synced(turn) {
+            self.raft.data_replaced(turn);
+        }
+
         let Some((generation, rebuilt)) = self.rebuilder.take_finished() else { return Ok(()) };
         let Rebuilt { index, state, copied_from, discarded: _ } = rebuilt;
+        let has_discarded = state.discards > self.raft.log().progress.state.discards;
         self.skip_entries(index, turn)?;
         assert_eq!(self.raft.log().progress.applied.index, index, "the rows are as of this index");
 
@@ -165,7 +190,11 @@ impl<R> Replica<R> {
 
         self.raft.withdraw_snapshot_request();
         self.verifier.data_discarded(self.raft.id);
-        self.raft.data_replaced(turn);
+        match has_discarded {
+            // No log entry would repeat the discard after a crash, so nobody may see it before the sync.
+            true => self.rebuilder.await_sync(turn.sync),
+            false => self.raft.data_replaced(turn),
+        }
         Ok(())
     }
 
@@ -214,6 +243,7 @@ impl<R> Replica<R> {
             record.copied_from = copied_from;
             record.needs_comparison |= is_repair;
         }
+        record.trust.needs_snapshot = None;
         let old = std::mem::replace(&mut record.generation, generation);
         assert!(generation > old, "data is installed into a newer generation");
         turn.after_sync.push(Effect::SweepGeneration { partition, generation: old });

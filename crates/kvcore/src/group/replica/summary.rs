@@ -6,11 +6,10 @@ use placement::NodeId;
 
 use crate::cluster::SurvivingReplica;
 use crate::configuration::Configuration;
-use crate::group::membership::verify::Difference;
 use crate::group::snapshot::Outpaced;
 use crate::ids::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term};
-use crate::partition::PartitionState;
-use crate::storage::Comparison;
+use crate::partition::{Difference, PartitionState};
+use crate::storage::{Comparison, SnapshotNeed};
 
 /// A replica's role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +63,8 @@ pub struct GroupSummary {
     pub unreadable: Vec<String>,
     /// Whether the log may have lost entries, so that the replica cannot always vote.
     pub is_log_in_doubt: bool,
+    /// Why the replica must not serve before it has installed a snapshot.
+    pub needs_snapshot: Option<SnapshotNeed>,
     /// How far this leader is behind with the removal of expired rows.
     pub expiry_lag: Duration,
     /// What this leader's moves have long been waiting for.
@@ -82,6 +83,7 @@ impl GroupSummary {
             last: LogPosition { index: self.last, term: self.last_term },
             is_voter: self.role != Role::Learner,
             is_set_aside: self.is_set_aside,
+            needs_snapshot: self.needs_snapshot.is_some(),
         }
     }
 }

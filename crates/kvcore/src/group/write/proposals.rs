@@ -9,7 +9,7 @@ use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, Term};
 use crate::partition::transaction::{Blocker, CutId, TransactionOutcome};
-use crate::partition::{Command, WriteOutcome};
+use crate::partition::{Command, Verdict, WriteOutcome};
 use crate::rejection::Rejection;
 use crate::time::Time;
 
@@ -153,6 +153,15 @@ impl Outcomes {
     /// Returns whether the entry starts a scrub.
     pub fn starts_scrub(&self) -> bool {
         matches!(self, Self::Partition(outcomes) if outcomes.first() == Some(&WriteOutcome::Scrub))
+    }
+
+    /// Returns the verdicts that the entry records.
+    pub fn verdicts(&self) -> impl Iterator<Item = &Verdict> {
+        let outcomes = if let Self::Partition(outcomes) = self { &outcomes[..] } else { &[] };
+        outcomes.iter().filter_map(|outcome| {
+            let WriteOutcome::Compared { verdict, .. } = outcome else { return None };
+            verdict.as_deref()
+        })
     }
 
     /// Returns the index through which the entry's last truncation command truncates the log.

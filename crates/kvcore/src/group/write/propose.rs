@@ -110,6 +110,8 @@ impl<R> Proposer<R> {
             reject_if_disk_full(raft, &command, turn).filter(|_| has_followers)
         } else if let Some(rejection) = reject_if_read_only(raft, &command, turn) {
             Some(rejection)
+        } else if let Some(rejection) = reject_if_disputed(raft, &command) {
+            Some(rejection)
         } else if let Some(rejection) = reject_if_disk_full(raft, &command, turn) {
             Some(rejection)
         } else if self.proposals.is_stalled() && command.changes_keys() {
@@ -412,6 +414,15 @@ fn reject_if_read_only<R>(
     state.read_only_until(0)?;
     let until_ms = state.read_only_until(raft.partition_ms(turn))?;
     command.changes_keys().then_some(Reply::Written(WriteOutcome::ReadOnly { until_ms }))
+}
+
+/// Rejects a command whose keys may have different values on the replicas, which would then apply it
+/// differently.
+fn reject_if_disputed(raft: &RaftGroup, command: &GroupCommand) -> Option<Reply> {
+    let GroupCommand::Partition(command) = command else { return None };
+    let partition = raft.group.partition().filter(|_| !raft.gate.disputed().is_empty())?;
+    let checked = command.keys().try_for_each(|key| raft.gate.check_key(partition, key));
+    checked.err().map(Reply::Rejected)
 }
 
 /// Rejects a command if the voters' disks lack space for it. New values need a majority of disks

@@ -350,6 +350,7 @@ impl Trio {
             | Effect::LoadChanged(_)
             | Effect::HealthChanged(_)
             | Effect::DataReplaced { .. }
+            | Effect::Outvoted { .. }
             | Effect::LeaderChanged { .. }
             | Effect::ViewChanged(_) => {}
         }

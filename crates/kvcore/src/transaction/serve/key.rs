@@ -104,6 +104,7 @@ pub async fn read_stored<S: Store>(
 }
 
 async fn look_up<S: Store>(store: &S, replica: Replica, key: &Bytes) -> Result<Stored, Rejection> {
+    replica.gate.check_key(replica.partition, key)?;
     let logged_ms = replica.gate.applied_clock_ms();
     let lock = lock_of(store, &replica, key).await?;
     let record = store.record(&replica, key).await?;

@@ -32,6 +32,7 @@ pub async fn read_under_lease<S: Store>(
 ) -> Result<Cached, Rejection> {
     for _ in 0..ATTEMPTS_MAX {
         let Some(ticket) = store.begin_lease_read(gate, partition) else { break };
+        gate.check_key(partition, key)?;
 
         let generation = gate.generation();
         // Read the clock before the value. Otherwise a key whose TTL is extended in between could look

@@ -248,6 +248,9 @@ impl Query {
 
         let mut found = Found::default();
         for KeyRequest { key, with_value } in &self.request.keys {
+            let Replica { partition, gate, .. } = &self.replica;
+            gate.check_key(*partition, key).map_err(QueryError::Rejected)?;
+
             let row = rows.record(key, if *with_value { Need::Whole } else { Need::Head })?;
             let head = row.as_deref().map(RecordHead::decode).transpose().map_err(invalid)?;
             let is_live = head.is_some_and(|head| head.is_live(logged_ms));

@@ -300,6 +300,7 @@ fn may_concern_one_key(error: &RequestError) -> bool {
     matches!(
         error,
         RequestError::Locked { .. }
+            | RequestError::Disputed { .. }
             | RequestError::ValueTooLarge { .. }
             | RequestError::ContentTypeTooLong { .. }
             | RequestError::RateLimited(_)

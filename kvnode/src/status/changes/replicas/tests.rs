@@ -46,6 +46,7 @@ fn replica(partition: u32, leader: Option<u128>, voters: &[u128]) -> GroupSummar
         is_damaged: false,
         unreadable: Vec::new(),
         is_log_in_doubt: false,
+        needs_snapshot: None,
         is_disputed: false,
         stalled_on: None,
         outpaced: Vec::new(),

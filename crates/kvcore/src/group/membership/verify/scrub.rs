@@ -22,12 +22,17 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 impl Verifier {
     /// Asks the leader for a scrub if this follower's data needs a comparison.
     pub fn request_comparison<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
-        let is_due = raft.needs_comparison() && !raft.is_damaged() && turn.now >= self.next_attempt;
+        let is_due =
+            self.wants_comparison(raft) && !raft.is_damaged() && turn.now >= self.next_attempt;
         if let Some(to) = raft.leader_node().filter(|_| is_due && !raft.is_leader()) {
             self.next_attempt = turn.now + RETRY_INTERVAL;
             let message = PeerMessage::ComparisonRequest { group: raft.group };
             turn.effects.push(Effect::Send { to, message });
         }
+    }
+
+    fn wants_comparison(&self, raft: &RaftGroup) -> bool {
+        raft.needs_comparison() || self.unlogged.is_some()
     }
 
     /// Handles a follower's request for a scrub.
@@ -57,7 +62,7 @@ impl Verifier {
             None => differ,
         };
         let is_for_move = |own: &OwnDigest| own.purpose == Purpose::Move && own.is_computing();
-        (at_ms < due_ms || needs_update || self.is_requested || raft.needs_comparison())
+        (at_ms < due_ms || needs_update || self.is_requested || self.wants_comparison(raft))
             && turn.now >= self.next_attempt
             // A new comparison would replace the one in progress, which a move may be waiting for.
             && self.pending.is_none()
@@ -94,7 +99,7 @@ impl Verifier {
 
     /// Returns the last comparison of all replicas that this replica has a record of.
     pub fn compared(&self, raft: &RaftGroup) -> Comparison {
-        let compared = raft.log().record.compared;
+        let compared = self.recorded(raft);
         Comparison { at_ms: compared.at_ms.max(self.scrubbed_ms), ..compared }
     }
 }

@@ -1,0 +1,92 @@
+//! Replicas differ, and no majority of independent replicas shows which is right.
+
+use anyhow::ensure;
+use integration_tests::cluster::{Cluster, ClusterOptions};
+use integration_tests::plans::wait_check;
+
+use super::{DEADLINE, KEY, corrupt, saved_rows, wait_stale_read};
+use crate::damaged_disks::{flip, stop, table_of, wait_logged};
+use crate::mistakes::operator::{eventually, expect, run_on};
+
+async fn with_key() -> anyhow::Result<Cluster> {
+    let cluster =
+        Cluster::start(ClusterOptions { partitions: 1, ..ClusterOptions::default() }).await?;
+    expect(&cluster, "put other same", 0, "").await?;
+    expect(&cluster, &format!("put {KEY} right"), 0, "").await?;
+    Ok(cluster)
+}
+
+/// Checks that everything fails which could return or change the disputed key.
+async fn check_rejected(cluster: &Cluster) -> anyhow::Result<()> {
+    let backups = cluster.directory().join("backups").display().to_string();
+    for command in [
+        format!("get {KEY}"),
+        format!("get {KEY} --stale"),
+        format!("put {KEY} new"),
+        "scan".to_owned(),
+        format!("backup create {backups}"),
+    ] {
+        let running: Vec<_> = cluster.nodes().iter().filter(|node| node.is_started()).collect();
+        let command = format!("--timeout 1s {command}");
+        let (code, text) = run_on(&running, &command).await?;
+        ensure!(code != 0 && text.contains("differ"), "`{command}` exited with {code}: {text}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_with_three_different_values_are_rejected_until_an_operator_chooses()
+-> anyhow::Result<()> {
+    let cluster = with_key().await?;
+    corrupt(&cluster, 0, Some("wrong")).await?;
+    corrupt(&cluster, 1, None).await?;
+    eventually(&cluster, "scrub", 1, "kvctl scrub --repair NODE").await?;
+
+    // Every replica has the verdict in its own state.
+    for node in 0..3 {
+        wait_stale_read(&cluster, node, 503).await?;
+        stop(&cluster, node).await?;
+        cluster.restart(node).await?;
+    }
+    let status = eventually(&cluster, "status", 0, "whose replicas differ").await?;
+    ensure!(status.contains("UNAVAILABLE") && status.contains("kvctl scrub"), "{status}");
+    check_rejected(&cluster).await?;
+
+    expect(&cluster, "put other changed", 0, "").await?;
+    expect(&cluster, "get other", 0, "changed").await?;
+    let backups = cluster.directory().join("stale").display().to_string();
+    expect(&cluster, &format!("--timeout 1s backup create {backups} --stale"), 0, "").await?;
+
+    eventually(&cluster, "scrub --repair n1 --repair n2 --yes", 0, "1 partition repaired").await?;
+    eventually(&cluster, &format!("get {KEY}"), 0, "right").await?;
+    ensure!(saved_rows(&cluster, 0)?.iter().any(|(_, text)| text.contains("wrong")));
+    wait_check(&cluster, DEADLINE).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wrong_replica_and_its_copy_do_not_outvote_the_right_one() -> anyhow::Result<()> {
+    let cluster = with_key().await?;
+    corrupt(&cluster, 0, Some("wrong")).await?;
+    wait_stale_read(&cluster, 1, 200).await?;
+
+    // While n3 is down, a bad block on n2 is repaired with a snapshot of n1.
+    stop(&cluster, 2).await?;
+    stop(&cluster, 1).await?;
+    cluster.restart(1).await?;
+    stop(&cluster, 1).await?;
+    flip(&table_of(&cluster, 1, "data")?, 1)?;
+    cluster.node(1).start()?;
+    wait_stale_read(&cluster, 1, 200).await?;
+    wait_logged(&cluster, 1, "restored the data from another replica").await?;
+
+    cluster.restart(2).await?;
+    eventually(&cluster, "status", 0, "whose replicas differ").await?;
+    let found = expect(&cluster, "scrub", 1, "kvctl scrub --repair NODE").await?;
+    ensure!(!found.contains("outvoted"), "{found}");
+    check_rejected(&cluster).await?;
+
+    eventually(&cluster, "scrub --repair n1 --repair n2 --yes", 0, "1 partition repaired").await?;
+    eventually(&cluster, &format!("get {KEY}"), 0, "right").await?;
+    cluster.finish()
+}
