@@ -34,13 +34,8 @@ impl SurvivingReplica {
     /// that is waiting for its first snapshot.
     #[must_use]
     pub fn rank(&self) -> Option<impl Ord + use<>> {
-        let rank = (
-            !self.is_set_aside,
-            self.last.term,
-            self.last.index,
-            !self.needs_snapshot,
-            self.is_voter,
-        );
+        let data = (!self.needs_snapshot, self.is_voter);
+        let rank = (!self.is_set_aside, self.last.term, self.last.index, data);
         (self.applied > LogIndex(0)).then_some(rank)
     }
 }
