@@ -41,6 +41,8 @@ impl<R> Replica<R> {
 
     /// Acts on an applied verdict.
     pub(super) fn accept_verdict(&mut self, verdict: &Verdict, turn: &mut Turn<'_, R>) {
+        self.verifier.note_verdict(verdict);
+
         let mut outvoted = verdict.difference.iter().flat_map(|difference| &difference.outvoted);
         let node = self.raft.configuration().node_of(self.raft.id);
         if outvoted.any(|outvoted| Some(*outvoted) == node) {

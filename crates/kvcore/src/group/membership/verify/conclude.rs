@@ -135,12 +135,16 @@ impl Verifier {
         record.needs_comparison = false;
         record.copied_from.take_if(|_| !differ);
 
-        let Some(verdict) = verdict else { return };
-        self.logged.clone_from(&verdict.difference);
-        self.unlogged = None;
-        if verdict.verified.contains(&(record.replica, record.generation)) {
+        let data = (record.replica, record.generation);
+        if verdict.is_some_and(|verdict| verdict.verified.contains(&data)) {
             record.trust.verified = Some(record.generation);
         }
+    }
+
+    /// Remembers an applied verdict, also on a damaged replica.
+    pub fn note_verdict(&mut self, verdict: &Verdict) {
+        self.logged.clone_from(&verdict.difference);
+        self.unlogged = None;
     }
 
     /// Returns the last logged comparison. A snapshot carries only whether the replicas differ.
