@@ -6,13 +6,13 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use kvcore::identity::{Fence, IdentityConflict};
 use kvcore::{Event, Faults, GroupId};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use storage::OpenError;
+use storage::{DataDirectory, OpenError};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -228,9 +228,17 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<AfterStop, Failu
                 source,
             })?;
 
-            let result = runtime.block_on(Box::pin(serve_until_stopped(&config, &machine, hooks)));
+            let held = OnceLock::new();
+            let serving = serve_until_stopped(&config, &machine, hooks, &held);
+            let result = runtime.block_on(Box::pin(serving));
             // Remaining blocking calls must not delay the exit.
             runtime.shutdown_background();
+
+            // The result is about the held directory, and must not keep a supervisor from starting
+            // the node on the right one.
+            if let Some(data_dir) = held.get() {
+                data_dir.exit_if_moved();
+            }
             result
         }
     }
@@ -240,6 +248,7 @@ async fn serve_until_stopped(
     config: &Config,
     machine: &Machine,
     hooks: TestHooks,
+    held: &OnceLock<DataDirectory>,
 ) -> Result<AfterStop, Failure> {
     let signal_error =
         |source| Failure::Runtime { context: "cannot install signal handlers", source };
@@ -255,11 +264,6 @@ async fn serve_until_stopped(
             return Ok(AfterStop::Exit);
         }
     };
-    let audit = config.audit_file.clone().map(AuditLog::open).transpose();
-    let audit = audit.map_err(|source| Failure::Runtime {
-        context: "cannot write to the audit log (--audit-file)",
-        source,
-    })?;
 
     tracing::info!(
         node = %config.name,
@@ -272,7 +276,17 @@ async fn serve_until_stopped(
     let socket = bind(config.client_addr)?;
     let bound_address = socket.1.local_addr().unwrap_or(config.client_addr);
     let redis_socket = config.redis_addr.map(bind).transpose()?;
-    let node_config = node_config(config, bound_address, credentials.clone(), hooks);
+
+    let data_dir = DataDirectory::open(&config.data_dir).map_err(StartError::Storage)?;
+    data_dir.watch().map_err(StartError::Thread)?;
+    let _ = held.set(data_dir.clone());
+    let audit = config.audit_file.as_ref().map(|file| AuditLog::open(data_dir.resolve(file)));
+    let audit = audit.transpose().map_err(|source| Failure::Runtime {
+        context: "cannot write to the audit log (--audit-file)",
+        source,
+    })?;
+
+    let node_config = node_config(config, data_dir, bound_address, credentials.clone(), hooks);
     // Startup may take long, because the store waits while its disk is full, or while it is corrupt.
     let node = tokio::select! {
         node = Node::start_or_replace(node_config.clone()) => Arc::new(node?),
@@ -377,6 +391,7 @@ async fn serve_until_stopped(
 }
 
 async fn reset_store(reset: Reset, config: &NodeConfig) -> Result<(), Failure> {
+    config.data_dir.exit_if_moved();
     match reset {
         Reset::Discard => storage::discard_directory(&config.data_dir).map_err(|source| {
             Failure::Runtime { context: "cannot discard the data directory", source }
@@ -491,6 +506,7 @@ async fn load_credentials(config: &Config) -> Result<Option<Credentials>, Creden
 
 fn node_config(
     config: &Config,
+    data_dir: DataDirectory,
     bound_address: SocketAddr,
     credentials: Option<Credentials>,
     hooks: TestHooks,
@@ -502,7 +518,7 @@ fn node_config(
         name: config.name.clone(),
         zone: config.zone.clone(),
         weight: config.weight,
-        data_dir: config.data_dir.clone(),
+        data_dir,
         peer_listen: config.peer_addr,
         peer_advertised: config.advertise_peer_addr.as_ref().map(text),
         client_advertised: advertised.unwrap_or_else(|| bound_address.to_string()),

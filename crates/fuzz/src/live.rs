@@ -13,7 +13,7 @@ use kvnode::http::{App, HttpServer, serve};
 use kvnode::node::service::NodeService;
 use kvnode::node::{Node, NodeConfig};
 use placement::{NodeName, PartitionBits, ReplicationFactor, TokenPolicy, Weight, Zone};
-use storage::StorageSettings;
+use storage::{DataDirectory, StorageSettings};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -49,7 +49,7 @@ impl Live {
                 name: NodeName::parse("n1").expect("a legal name"),
                 zone: Zone::parse("z1").expect("a legal zone"),
                 weight: Weight::ONE,
-                data_dir: directory,
+                data_dir: DataDirectory::open(&directory).expect("the directory can be created"),
                 peer_listen: any.parse().expect("an address"),
                 peer_advertised: None,
                 client_advertised: client_address.to_string(),

@@ -213,6 +213,9 @@ table! {
         CertificateExpired = "certificate-expired", Critical, Ongoing, "alarms",
             "The certificate or its CA has expired",
             "renew the certificate", "certificates.md#renew-certificates";
+        ScrubFailed = "scrub-failed", Warning, Ongoing, "alarms",
+            "A scrub cannot check a file, for a reason other than damage",
+            "fix the cause in the alarm", "recovery.md#scrub-replicas";
         DiskDamage = "disk-damage", Warning, Hour, "alarms",
             "The node has found a damaged or missing file",
             "check the disk", "damaged-disks.md";

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kvcore::Level;
 
+use super::damage::unless_damaged;
 use super::database::Database;
 use super::keys::{self, Family, KeyRange};
 use super::wal::masked_crc32c;
@@ -143,8 +144,8 @@ impl Database {
 }
 
 /// Returns the key ranges in which a blob file of `bytes` bytes may have unreadable values. Its records
-/// are in key order, so the intact ones bound each range.
-pub(super) fn unreadable_ranges(path: &Path, bytes: u64) -> Vec<KeyRange> {
+/// are in key order, so the intact ones bound each range. Fails if the file is unchecked.
+pub(super) fn unreadable_ranges(path: &Path, bytes: u64) -> io::Result<Vec<KeyRange>> {
     let mut ranges = Vec::new();
     let mut suspect = keys::everything();
     let mut is_after_damage = false;
@@ -162,10 +163,10 @@ pub(super) fn unreadable_ranges(path: &Path, bytes: u64) -> Vec<KeyRange> {
         suspect.from = next;
     });
 
-    if visited.is_err() || is_after_damage {
+    if unless_damaged(visited)?.is_none() || is_after_damage {
         ranges.push(suspect);
     }
-    ranges
+    Ok(ranges)
 }
 
 /// Visits each record's key, or `None` for a corrupt record. Fails if it cannot find the next record.
@@ -207,16 +208,21 @@ pub(super) fn open_framed(path: &Path, bytes: u64) -> io::Result<File> {
 }
 
 /// Returns whether the record of a key, whose value has this offset and size, is intact.
-pub(super) fn is_value_intact(file: &File, key: &[u8], offset: u64, bytes: u64) -> bool {
+pub(super) fn is_value_intact(
+    file: &File,
+    key: &[u8],
+    offset: u64,
+    bytes: u64,
+) -> io::Result<bool> {
     let before = RECORD_HEADER_BYTES + key.len();
     let mut record = vec![0; before + bytes as usize];
-    let start = offset.checked_sub(before as u64);
-    if start.is_none_or(|start| file.read_exact_at(&mut record, start).is_err()) {
-        return false;
+    let Some(start) = offset.checked_sub(before as u64) else { return Ok(false) };
+    if unless_damaged(file.read_exact_at(&mut record, start))?.is_none() {
+        return Ok(false);
     }
 
     let (head, body) = record.split_at(RECORD_HEADER_BYTES);
-    head[24..28] == masked_crc32c(&head[..24]) && head[28..] == masked_crc32c(body)
+    Ok(head[24..28] == masked_crc32c(&head[..24]) && head[28..] == masked_crc32c(body))
 }
 
 fn has_footer(path: &Path) -> io::Result<bool> {

@@ -13,6 +13,7 @@ use super::boot;
 use super::census::Census;
 use super::compaction::{self, WriteRate};
 use super::damage::{DamageState, persist_for_next_start};
+use super::data_directory::DataDirectory;
 use super::disk_full;
 use super::engine::{self, Opener};
 use super::error::{OpenError, StorageError, chain};
@@ -83,6 +84,21 @@ impl Database {
         path: &Path,
         settings: StorageSettings,
     ) -> Result<(Self, Boot, Identity), OpenError> {
+        Self::open_in(&DataDirectory::open(path)?, settings)
+    }
+
+    /// Like [`Database::open`], in a directory that is already open.
+    pub fn open_in(
+        directory: &DataDirectory,
+        settings: StorageSettings,
+    ) -> Result<(Self, Boot, Identity), OpenError> {
+        Self::open_with_retries(directory, settings).map_err(OpenError::with_real_path)
+    }
+
+    fn open_with_retries(
+        path: &DataDirectory,
+        settings: StorageSettings,
+    ) -> Result<(Self, Boot, Identity), OpenError> {
         if !Directory::holds_store(path) {
             return Self::open_now(path, settings);
         }
@@ -99,10 +115,11 @@ impl Database {
     }
 
     fn open_now(
-        path: &Path,
+        path: &DataDirectory,
         settings: StorageSettings,
     ) -> Result<(Self, Boot, Identity), OpenError> {
         let directory = Directory::claim(path)?;
+        let path: &Path = path;
         let bad_value = |error| {
             persist_for_next_start(&chain(&error));
             OpenError::from_storage_error(path, error)
@@ -186,7 +203,7 @@ impl Database {
         Ok((database, boot, identity))
     }
 
-    /// The data directory.
+    /// A path that leads to the locked data directory while the store is open.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.inner.directory.path
@@ -252,6 +269,6 @@ impl Database {
 
 impl std::fmt::Debug for Database {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_tuple("Database").field(&self.path()).finish()
+        formatter.debug_tuple("Database").field(&self.inner.directory.path.configured()).finish()
     }
 }

@@ -35,29 +35,29 @@ pub(super) fn prepare_logs(directory: &Directory) -> Result<CheckedLogs, OpenErr
     let path = &directory.path;
     let store = directory.store();
     let what = "reading the logs of data directory";
-    let io = |source| OpenError::Io { what, path: path.clone(), source };
+    let io = |source| OpenError::Io { what, path: path.to_path_buf(), source };
     let rejection = |error, damage: fn(WalDamage) -> Damage| match error {
         WalError::Damage(source) => {
-            OpenError::Damaged { path: path.clone(), source: damage(source) }
+            OpenError::Damaged { path: path.to_path_buf(), source: damage(source) }
         }
         WalError::Io(source) => io(source),
     };
 
     let has_copies = directory.level() >= Level::DISK_REPAIR;
     let was_current_restored = has_copies && manifest::restore_current(&store).map_err(io)?;
-    if !Directory::holds_store(path) {
-        return Err(OpenError::Unfinished { path: path.clone() });
+    if !store.join("CURRENT").try_exists().map_err(io)? {
+        return Err(OpenError::Unfinished { path: path.to_path_buf() });
     }
     if outdated::is_marked(path) {
-        return Err(OpenError::Damaged { path: path.clone(), source: Damage::Outdated });
+        return Err(OpenError::Damaged { path: path.to_path_buf(), source: Damage::Outdated });
     }
 
-    let manifest_mark = synced::read(path, synced::MANIFEST);
+    let manifest_mark = synced::try_read(path, synced::MANIFEST).map_err(io)?;
     let is_manifest_verified = manifest::prepare(&store, manifest_mark.map(|it| it.position))
         .and_then(|()| manifest::verify(&store, manifest_mark))
         .map_err(|error| rejection(error, Damage::Manifest))?;
 
-    let wal_mark = synced::read(path, synced::WAL);
+    let wal_mark = synced::try_read(path, synced::WAL).map_err(io)?;
     wal::prepare(&store, wal_mark.map(|it| it.position))
         .and_then(|()| synced::verify_wal(&store, wal_mark))
         .map_err(|error| rejection(error, Damage::Wal))?;
@@ -109,7 +109,8 @@ impl Opener<'_> {
     fn roll_back_ingestion(&self) -> Result<(), OpenError> {
         let path = &self.directory.path;
         let had_incoming_snapshot = !snapshot::list(path).map_err(|it| self.io(it))?.is_empty();
-        match synced::read_mark(path, synced::MANIFEST).filter(|_| had_incoming_snapshot) {
+        let mark = synced::try_read(path, synced::MANIFEST).map_err(|error| self.io(error))?;
+        match mark.map(|it| it.position).filter(|_| had_incoming_snapshot) {
             Some(synced) => {
                 manifest::roll_back_ingestion(&self.directory.store(), synced, || self.inspect(&[]))
                     .map_err(|error| self.io(error))
@@ -145,7 +146,8 @@ impl Opener<'_> {
     /// startup does not.
     fn require_marked_wal(&self, tolerated: &[u64]) -> Result<(), OpenError> {
         let path = &self.directory.path;
-        let Some(synced) = synced::read_mark(path, synced::WAL).filter(|it| it.offset > 0) else {
+        let mark = synced::try_read(path, synced::WAL).map_err(|error| self.io(error))?;
+        let Some(synced) = mark.map(|it| it.position).filter(|it| it.offset > 0) else {
             return Ok(());
         };
         let file = wal::path(&self.directory.store(), synced.log);
@@ -159,7 +161,7 @@ impl Opener<'_> {
             .map_err(|error| self.rejection(error))?;
         if oldest.is_some_and(|oldest| oldest <= synced.log) {
             let source = Damage::Wal(WalDamage { file, offset: 0 });
-            return Err(OpenError::Damaged { path: path.clone(), source });
+            return Err(OpenError::Damaged { path: path.to_path_buf(), source });
         }
         Ok(())
     }
@@ -173,7 +175,7 @@ impl Opener<'_> {
     }
 
     fn rejection(&self, source: rocksdb::Error) -> OpenError {
-        let path = self.directory.path.clone();
+        let path = self.directory.path.to_path_buf();
         match is_data_error(&source) {
             true => OpenError::Damaged { path, source: Damage::Engine(source) },
             false => OpenError::Unavailable { path, source },
@@ -181,6 +183,10 @@ impl Opener<'_> {
     }
 
     fn io(&self, source: io::Error) -> OpenError {
-        OpenError::Io { what: "opening data directory", path: self.directory.path.clone(), source }
+        OpenError::Io {
+            what: "opening data directory",
+            path: self.directory.path.to_path_buf(),
+            source,
+        }
     }
 }

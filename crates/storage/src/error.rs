@@ -11,6 +11,8 @@ use placement::SnapshotError;
 use rocksdb::ErrorKind;
 use thiserror::Error;
 
+use super::damage::Cause;
+use super::held_paths::{with_real_paths, without_store_paths};
 use super::keys::{self, Family};
 use super::wal::WalDamage;
 
@@ -77,6 +79,18 @@ impl StorageError {
         is_out_of_space(self)
     }
 
+    /// Returns whether the error says nothing about the data, as when the process is out of
+    /// descriptors. Retry the operation instead of repairing the replica.
+    #[must_use]
+    pub fn is_inconclusive(&self) -> bool {
+        match self {
+            Self::Engine { source, .. } => {
+                Cause::of_message(source.as_ref()) == Cause::Inconclusive
+            }
+            Self::Mark { .. } | Self::Value { .. } => false,
+        }
+    }
+
     /// Returns whether a read exceeded its deadline, which does not indicate corruption.
     #[must_use]
     pub fn is_timeout(&self) -> bool {
@@ -105,7 +119,7 @@ impl StorageError {
     }
 }
 
-/// Formats an error and its sources on one line.
+/// Formats an error and its sources on one line, with the paths that the operator knows.
 pub fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -114,18 +128,22 @@ pub fn chain(error: &dyn std::error::Error) -> String {
         text.push_str(&error.to_string());
         source = error.source();
     }
-    text
+    with_real_paths(&text)
 }
 
 /// Matches the OS message, because RocksDB reports no error kind for a full disk.
 fn is_out_of_space(error: &dyn std::error::Error) -> bool {
-    chain(error).contains("No space left on device")
+    without_store_paths(&chain(error)).contains(": No space left on device")
 }
 
 /// Returns whether RocksDB failed because of the stored data: corruption or a missing file. Other
 /// OS errors imply nothing about the data.
 pub(super) fn is_data_error(error: &rocksdb::Error) -> bool {
-    error.kind() != ErrorKind::IOError || error.as_ref().contains("No such file")
+    match Cause::of_message(error.as_ref()) {
+        Cause::Corrupt | Cause::Missing => true,
+        Cause::Media | Cause::Other => error.kind() != ErrorKind::IOError,
+        Cause::Inconclusive => false,
+    }
 }
 
 /// The kind of damage in a data directory.
@@ -236,15 +254,32 @@ impl OpenError {
         match self {
             Self::Damaged { source, .. } => !matches!(source, Damage::Outdated),
             Self::Unfinished { .. } => true,
-            Self::Unavailable { .. } | Self::Io { .. } => {
-                let message = chain(self);
-                message.contains("read") && message.contains("Input/output error")
+            Self::Unavailable { source, .. } => {
+                let message = without_store_paths(&chain(source));
+                message.contains("read") && Cause::of_message(&message) == Cause::Media
+            }
+            Self::Io { what, source, .. } => {
+                what.contains("read") && Cause::of_io(source) == Cause::Media
             }
             Self::Locked { .. }
             | Self::Foreign { .. }
             | Self::NewerLevel { .. }
             | Self::OtherHash { .. } => false,
         }
+    }
+
+    /// Replaces a held path with the configured one.
+    pub(super) fn with_real_path(mut self) -> Self {
+        let (Self::Locked { path }
+        | Self::Foreign { path, .. }
+        | Self::Unfinished { path }
+        | Self::NewerLevel { path, .. }
+        | Self::OtherHash { path, .. }
+        | Self::Damaged { path, .. }
+        | Self::Unavailable { path, .. }
+        | Self::Io { path, .. }) = &mut self;
+        *path = with_real_paths(&path.to_string_lossy()).into();
+        self
     }
 
     /// Classifies a storage error that occurred while opening the directory at `path`.

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::damage::persist_for_next_start;
+use super::damage::{Cause, persist_for_next_start};
 use super::error::chain;
+use super::held_paths::with_real_paths;
 
 /// Exit code of a node whose store failed while it ran (`EX_IOERR` of BSD's sysexits).
 pub const EXIT_STORE_FAILED: i32 = 74;
@@ -28,6 +29,7 @@ pub fn flush_before_exit(flush: impl FnOnce() + Send + 'static) {
 /// Flushes the log, then prints `line`, if any. Times out after a second, because standard error
 /// may be blocked.
 pub fn flush_log_and_print(line: Option<String>) {
+    let line = line.as_deref().map(with_real_paths);
     let write = move || {
         let mut flush = FLUSH.lock();
         if let Some(flush) = flush.take() {
@@ -67,15 +69,15 @@ pub(super) fn restart_process() -> ! {
 pub fn store_failed(error: &dyn Error) -> ! {
     let message = chain(error);
     persist_for_next_start(&message);
-    let advice = match message.contains("Corruption") {
-        true => {
+    let advice = match Cause::of_message(&message) {
+        Cause::Corrupt => {
             ". Start the node again. If it keeps failing, and all partitions are available without it, \
              start it with a new, empty data directory and replace the old node with `kvctl replace`"
         }
-        false if message.contains("Input/output error") => {
+        Cause::Media => {
             ". Start the node again once the disk works, or replace it with `kvctl replace`"
         }
-        false => "",
+        Cause::Missing | Cause::Inconclusive | Cause::Other => "",
     };
     flush_log_and_print(Some(format!(
         "the store failed, stopping because the state of the disk is unknown: {message}{advice}"

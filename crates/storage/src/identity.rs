@@ -7,9 +7,9 @@
 //! of these parts later is rejected; it never becomes a new node by accident. To start afresh on
 //! purpose, a node renames `FORMAT` to `DISCARDED`.
 
-use std::fs::{self, File, Permissions, TryLockError};
+use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -22,9 +22,11 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::codec as stored;
-use super::damage::is_damage;
+use super::damage::{is_io_damage, unless_damaged};
+use super::data_directory::DataDirectory;
 use super::database::Database;
 use super::error::{OpenError, StorageError};
+use super::held_paths::HeldDirectory;
 use super::keys::{self, Family};
 use super::sidecar::SidecarFile;
 use super::{options, outdated, set_aside, small_files};
@@ -173,7 +175,8 @@ pub(super) fn load(db: &rocksdb::DB) -> Result<Option<Identity>, StorageError> {
 
 /// A data directory that this process has locked.
 pub(super) struct Directory {
-    pub(super) path: PathBuf,
+    store: Arc<HeldDirectory>,
+    pub(super) path: DataDirectory,
     /// Whether the directory was uninitialized when it was locked.
     pub(super) fresh: bool,
     /// The feature level in the `FORMAT` file.
@@ -183,11 +186,12 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// Creates the directory if needed, locks it and reads its `FORMAT` file.
-    pub(super) fn claim(path: &Path) -> Result<Self, OpenError> {
+    /// Locks the directory, reads its `FORMAT` file and opens `db`.
+    pub(super) fn claim(directory: &DataDirectory) -> Result<Self, OpenError> {
+        let path: &Path = directory;
         let io = |what| move |source| OpenError::Io { what, path: path.to_owned(), source };
-        create_durably(path).map_err(io("creating data directory"))?;
         let lock = lock_directory(path)?;
+        directory.release_store();
         set_aside::finish_moving(path).map_err(io("moving the damaged files of data directory"))?;
         let (fresh, level) = match read_level(path)? {
             Some(level) => {
@@ -204,14 +208,17 @@ impl Directory {
                 } else {
                     reject_foreign_files(path)?;
                 }
-                begin_init(path).map_err(io("marking data directory"))?;
+                begin_init(directory).map_err(io("marking data directory"))?;
                 (true, Level::INITIAL)
             }
         };
         // Fails if another user owns the directory, as on some mounted volumes. The owner's
         // permissions then stay.
         let _ = fs::set_permissions(path, Permissions::from_mode(0o700));
-        Ok(Self { path: path.to_owned(), fresh, level: Mutex::new(level), _lock: lock })
+
+        let store = directory.hold_store().map_err(io("opening the store of data directory"))?;
+        let store = store.ok_or_else(|| OpenError::Unfinished { path: path.to_owned() })?;
+        Ok(Self { store, path: directory.clone(), fresh, level: Mutex::new(level), _lock: lock })
     }
 
     /// Writes the `FORMAT` file of a fresh directory, once the store and the identity exist.
@@ -224,7 +231,7 @@ impl Directory {
         };
         mark().map_err(|source| OpenError::Io {
             what: "marking data directory",
-            path: self.path.clone(),
+            path: self.path.to_path_buf(),
             source,
         })
     }
@@ -245,11 +252,14 @@ impl Directory {
     pub(super) fn restore_format_files(&self) -> io::Result<bool> {
         let level = self.level.lock();
         let text = format_text(*level);
-        let is_wrong = |name: &str| !fs::read(self.path.join(name)).is_ok_and(|it| it == text);
+        let is_wrong = |name: &str| {
+            let stored = unless_damaged(fs::read(self.path.join(name)));
+            stored.map(|stored| stored.as_ref() != Some(&text))
+        };
 
-        let is_first_wrong = is_wrong(FORMAT_FILE);
+        let is_first_wrong = is_wrong(FORMAT_FILE)?;
         for name in [FORMAT_FILE, &small_files::copy_of(FORMAT_FILE)] {
-            if is_wrong(name) {
+            if is_wrong(name)? {
                 small_files::replace(&self.path, name, &text)?;
             }
         }
@@ -263,7 +273,7 @@ impl Directory {
 
     /// RocksDB's own directory.
     pub(super) fn store(&self) -> PathBuf {
-        self.path.join(STORE)
+        self.store.path().to_owned()
     }
 
     /// Whether there is a store in a data directory.
@@ -348,7 +358,7 @@ pub(super) fn read_level(path: &Path) -> Result<Option<Level>, OpenError> {
             Err(error) => Err(error),
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(copy),
-        Err(error) if copy.is_some() && is_damage(&error.to_string()) => Ok(copy),
+        Err(error) if copy.is_some() && is_io_damage(&error) => Ok(copy),
         Err(source) => {
             let what = "reading the marker file of data directory";
             Err(OpenError::Io { what, path: path.to_owned(), source })
@@ -383,16 +393,16 @@ fn reject_foreign_files(path: &Path) -> Result<(), OpenError> {
 }
 
 /// Records that initialization is in progress, and removes the leftovers of an earlier attempt.
-fn begin_init(path: &Path) -> io::Result<()> {
-    if path.join(STORE).exists() {
-        fs::remove_dir_all(path.join(STORE))?;
-    }
-    File::create(path.join(FORMAT_FILE_UNFINISHED))?;
+fn begin_init(directory: &DataDirectory) -> io::Result<()> {
+    directory.remove_store()?;
+    File::create(directory.join(FORMAT_FILE_UNFINISHED))?;
     // The directory's creator may not have synced its entry in the parent.
-    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+    let parent = directory.configured().parent();
+    if let Some(parent) = parent.filter(|parent| !parent.as_os_str().is_empty()) {
         sync_directory(parent)?;
     }
-    sync_directory(path)
+    sync_directory(directory)?;
+    DirBuilder::new().mode(0o755).create(directory.join(STORE))
 }
 
 fn write_format_file(path: &Path, level: Level) -> io::Result<()> {
@@ -401,14 +411,6 @@ fn write_format_file(path: &Path, level: Level) -> io::Result<()> {
 
 fn format_text(level: Level) -> Vec<u8> {
     format!("{FORMAT_TEXT}{level}\n").into_bytes()
-}
-
-/// Creates a directory and its missing ancestors, and syncs each new directory entry.
-fn create_durably(path: &Path) -> io::Result<()> {
-    let is_missing = |it: &&Path| !it.as_os_str().is_empty() && !it.exists();
-    let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
-    fs::create_dir_all(path)?;
-    missing.iter().try_for_each(|created| sync_directory(&created.join("..")))
 }
 
 /// Makes the creation, renaming and removal of files in a directory durable.

@@ -45,6 +45,7 @@ struct ringkv_logs_t {
 };
 enum ringkv_item_t : uint8_t { kKey, kDeletedRange, kUnreadable };
 using VisitKeys = bool (*)(void* state, ringkv_item_t item, ringkv_bytes_t key, ringkv_bytes_t range_end);
+using IsInconclusive = bool (*)(ringkv_bytes_t message);
 
 namespace {
 
@@ -145,8 +146,12 @@ class FailingTable : public TableReader {
 
 class TolerantTableFactory : public BlockBasedTableFactory {
  public:
-  TolerantTableFactory(const BlockBasedTableOptions& options, std::set<uint64_t> damaged)
-      : BlockBasedTableFactory(options), options_(options), damaged_(std::move(damaged)) {}
+  TolerantTableFactory(const BlockBasedTableOptions& options, std::set<uint64_t> damaged,
+                       IsInconclusive is_inconclusive)
+      : BlockBasedTableFactory(options),
+        options_(options),
+        damaged_(std::move(damaged)),
+        is_inconclusive_(is_inconclusive) {}
 
   using BlockBasedTableFactory::NewTableReader;
   Status NewTableReader(const ReadOptions& options, const TableReaderOptions& reading,
@@ -156,18 +161,20 @@ class TolerantTableFactory : public BlockBasedTableFactory {
     Status status = BlockBasedTableFactory::NewTableReader(options, reading, std::move(file), bytes, reader, prefetch);
     const bool is_damage = status.IsCorruption() || status.IsIOError() || status.IsNotSupported();
     if (!is_damage || !damaged_.contains(reading.cur_file_num)) return status;
+    if (is_inconclusive_(Bytes(status.ToString()))) return status;
 
     *reader = std::make_unique<FailingTable>(Status::Corruption("cannot open " + path, status.ToString()));
     return Status::OK();
   }
 
   std::unique_ptr<TableFactory> Clone() const override {
-    return std::make_unique<TolerantTableFactory>(options_, damaged_);
+    return std::make_unique<TolerantTableFactory>(options_, damaged_, is_inconclusive_);
   }
 
  private:
   const BlockBasedTableOptions options_;
   const std::set<uint64_t> damaged_;
+  const IsInconclusive is_inconclusive_;
 };
 
 // Looks a key up as Version::Get does, but does not open the files that start after `sequence`.
@@ -213,9 +220,11 @@ Status GetFromOlderFiles(const SuperVersion& view, const Slice& key, SequenceNum
 
 }  // namespace
 
-extern "C" void ringkv_tolerate_tables(rocksdb_options_t* options, const uint64_t* numbers, size_t count) {
+extern "C" void ringkv_tolerate_tables(rocksdb_options_t* options, const uint64_t* numbers, size_t count,
+                                       IsInconclusive is_inconclusive) {
   const auto* table = options->rep.table_factory->GetOptions<BlockBasedTableOptions>();
-  options->rep.table_factory = std::make_shared<TolerantTableFactory>(*table, std::set(numbers, numbers + count));
+  options->rep.table_factory =
+      std::make_shared<TolerantTableFactory>(*table, std::set(numbers, numbers + count), is_inconclusive);
 }
 
 extern "C" void ringkv_visit_files(rocksdb_t* db, rocksdb_column_family_handle_t* family, void* state,
@@ -246,7 +255,7 @@ extern "C" char* ringkv_verify_table(rocksdb_t* db, rocksdb_column_family_handle
 }
 
 extern "C" char* ringkv_visit_table(rocksdb_t* db, rocksdb_column_family_handle_t* family, uint64_t number,
-                                    ringkv_bytes_t from, void* state, VisitKeys visit) {
+                                    ringkv_bytes_t from, void* state, VisitKeys visit, IsInconclusive is_inconclusive) {
   UncachedTable table;
   Status status = table.Open(db, family, number);
   if (!status.ok()) return ErrorOf(status);
@@ -278,6 +287,7 @@ extern "C" char* ringkv_visit_table(rocksdb_t* db, rocksdb_column_family_handle_
     std::unique_ptr<InternalIterator> rows(
         table->NewIterator(options, nullptr, nullptr, true, TableReaderCaller::kSSTFileReader));
     rows->Seek(Before(start).Encode());
+    if (!rows->status().ok() && is_inconclusive(Bytes(rows->status().ToString()))) return ErrorOf(rows->status());
     if (!rows->status().ok() && !visit(state, kUnreadable, Bytes(start), Bytes(end))) return nullptr;
     for (; rows->Valid() && rows->user_key().compare(end) < 0; rows->Next()) {
       if (rows->user_key().compare(first) < 0) continue;

@@ -137,6 +137,7 @@ struct RawFile {
 type Store = *mut ffi::rocksdb_t;
 type FamilyHandle = *mut ffi::rocksdb_column_family_handle_t;
 type VisitKeys = unsafe extern "C" fn(*mut c_void, u8, RawBytes, RawBytes) -> bool;
+type IsInconclusive = unsafe extern "C" fn(RawBytes) -> bool;
 type Visitor<'a> = &'a mut dyn FnMut(TableItem<'_>) -> ControlFlow<()>;
 
 unsafe extern "C" {
@@ -144,6 +145,7 @@ unsafe extern "C" {
         options: *mut ffi::rocksdb_options_t,
         numbers: *const u64,
         count: usize,
+        is_inconclusive: IsInconclusive,
     );
     fn ringkv_visit_files(
         db: Store,
@@ -159,6 +161,7 @@ unsafe extern "C" {
         from: RawBytes,
         state: *mut c_void,
         visit: VisitKeys,
+        is_inconclusive: IsInconclusive,
     ) -> *mut c_char;
     fn ringkv_visit_memtables(
         db: Store,
@@ -186,12 +189,26 @@ unsafe extern "C" {
     fn ringkv_logs(db: Store) -> Logs;
 }
 
+/// Classifies the text of a status.
+unsafe extern "C" fn is_inconclusive(message: RawBytes) -> bool {
+    // SAFETY: the caller keeps the text until this returns.
+    let message = unsafe { message.get() };
+    super::damage::is_inconclusive(&String::from_utf8_lossy(message))
+}
+
 /// Lets a column family open although these table files do not. Every read of such a file fails.
 /// Call it last: options that are derived from a string lose this.
 pub(crate) fn tolerate_tables(options: &mut Options, numbers: &[u64]) {
     // SAFETY: the options are borrowed exclusively and have a block-based table. The numbers are
     // copied.
-    unsafe { ringkv_tolerate_tables(options.as_raw_ptr(), numbers.as_ptr(), numbers.len()) }
+    unsafe {
+        ringkv_tolerate_tables(
+            options.as_raw_ptr(),
+            numbers.as_ptr(),
+            numbers.len(),
+            is_inconclusive,
+        )
+    }
 }
 
 /// Returns the first key of a table file outside the store.
@@ -263,7 +280,17 @@ impl Files<'_> {
         let from = RawBytes { data: from.as_ptr(), size: from.len() };
         let state = (&raw mut visitor).cast();
         // SAFETY: the store and its column family are open. The key and the visitor outlive the call.
-        unsafe { result(ringkv_visit_table(self.raw(), family, number, from, state, visit_item)) }
+        unsafe {
+            result(ringkv_visit_table(
+                self.raw(),
+                family,
+                number,
+                from,
+                state,
+                visit_item,
+                is_inconclusive,
+            ))
+        }
     }
 
     /// Visits the keys in the memtables of `data`, starting at `from`.

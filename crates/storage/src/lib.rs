@@ -7,6 +7,7 @@
 //! - A store whose logs or metadata are damaged does not open. A damaged data file fails only the
 //!   reads that need it. A value that fails to decode is an error that names its key; no value is
 //!   guessed.
+//! - Every write resolves through the open data directory, never through its configured path.
 //! - Data of a generation that is not current is never visible, and is swept at the next start.
 //!
 //! This crate only serializes Raft entries. It does not interpret them, and makes no safety
@@ -20,6 +21,7 @@ pub mod codec;
 mod compaction;
 mod damage;
 mod data;
+mod data_directory;
 mod database;
 mod disk_full;
 mod engine;
@@ -27,6 +29,7 @@ mod error;
 mod events;
 mod fatal;
 mod guard;
+mod held_paths;
 mod identity;
 mod internals;
 pub mod keys;
@@ -64,11 +67,13 @@ pub use checksum::slow_checksum_cause;
 pub use compaction::{CompactionProgress, Compactor, LogCompactor};
 pub use damage::ReadRowsError;
 pub use data::CacheLookup;
+pub use data_directory::DataDirectory;
 pub use database::Database;
 pub use error::chain;
 pub use error::{Damage, OpenError, StorageError, ValueError};
 pub use fatal::{EXIT_STORE_FAILED, exit, flush_before_exit, flush_log_and_print, store_failed};
 pub use guard::{DiskGuard, DiskSpace};
+pub use held_paths::{with_escaped_real_paths, with_real_paths};
 pub use identity::{
     AcceptError, FORMAT_FILE, Identity, VOLUME_ENTRIES, discard_directory, lock_directory,
 };

@@ -10,10 +10,10 @@ use std::os::unix::fs::MetadataExt;
 
 use kvcore::codec;
 
-use super::damage::{drop_cached_pages, is_damage};
+use super::damage::{drop_cached_pages, is_io_damage};
 use super::database::Database;
 use super::keys::{self, Family};
-use super::wal::{self, Flaw, Position};
+use super::wal::{self, Flaw, Position, WalError};
 use super::{manifest, synced};
 
 /// The WAL files that the last check has seen, each with its inode and its synced length.
@@ -68,8 +68,8 @@ impl Database {
     }
 
     /// Reads the small files and the logs that `is_selected` picks by number, and replaces the damaged
-    /// ones.
-    pub(super) fn verify_logs(&self, is_selected: impl Fn(u64) -> bool) {
+    /// ones. Fails if a log is unchecked.
+    pub(super) fn verify_logs(&self, is_selected: impl Fn(u64) -> bool) -> io::Result<()> {
         let store = self.inner.directory.store();
         let manifest = self.logs().manifest;
         if is_selected(manifest) {
@@ -77,14 +77,19 @@ impl Database {
             drop_cached_pages(&manifest::path(&store, manifest));
             let mark = self.inner.manifest.lock().mark();
             let verified = manifest::verify(&store, mark.filter(|it| it.position.log == manifest));
-            if verified.is_err_and(|error| error.is_damage()) && self.logs().manifest == manifest {
-                self.replace_manifest("is corrupt");
-                self.sync_and_mark();
+            match verified {
+                Err(WalError::Io(error)) if !is_io_damage(&error) => return Err(error),
+                Err(_) if self.logs().manifest == manifest => {
+                    self.replace_manifest("is corrupt");
+                    self.sync_and_mark();
+                }
+                Ok(_) | Err(_) => {}
             }
         }
 
-        let Some(synced) = synced::read_mark(self.path(), synced::WAL) else { return };
-        for (log, path) in wal::logs(&store).unwrap_or_default() {
+        let Some(mark) = synced::try_read(self.path(), synced::WAL)? else { return Ok(()) };
+        let synced = mark.position;
+        for (log, path) in wal::logs(&store)? {
             if !is_selected(log) {
                 continue;
             }
@@ -95,13 +100,15 @@ impl Database {
                 // A full disk leaves such an end in an earlier file.
                 Ok(Some((_, Flaw::Truncated))) if log != synced.log => false,
                 Ok(Some((offset, _))) => Position { log, offset } < synced,
-                Err(error) => is_damage(&error.to_string()),
+                Err(error) if is_io_damage(&error) => true,
+                Err(error) => return Err(error),
             };
             if is_damaged && log >= self.logs().oldest_wal {
                 self.replace_wal(&format!("the write-ahead log {log:06}.log is corrupt"));
                 self.sync_and_mark();
             }
         }
+        Ok(())
     }
 
     /// Flushes the memtables, which still hold the WAL's writes.
@@ -133,6 +140,6 @@ impl Database {
 pub(super) fn is_lost(file: io::Result<Metadata>, inode: u64, length: u64) -> bool {
     match file {
         Ok(file) => file.ino() != inode || file.len() < length,
-        Err(error) => is_damage(&error.to_string()),
+        Err(error) => is_io_damage(&error),
     }
 }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use rocksdb::DB;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::damage::is_damage;
+use super::damage::is_io_damage;
 use super::error::is_data_error;
 use super::identity::sync_directory;
 use super::keys::Family;
@@ -175,7 +175,7 @@ fn names_a_manifest(store: &Path) -> bool {
             let name = str::from_utf8(&line).ok().and_then(|line| line.strip_suffix('\n'));
             name.is_some_and(|name| number_of(name).is_some() && store.join(name).exists())
         }
-        Err(error) => !is_damage(&error.to_string()),
+        Err(error) => !is_io_damage(&error),
     }
 }
 
@@ -225,7 +225,7 @@ impl Tracker {
         let file = fs::metadata(path(store, number));
         let is_file_lost = match self.0.as_ref().filter(|tracked| tracked.end.log == number) {
             Some(tracked) => lost_logs::is_lost(file, tracked.inode, tracked.end.offset),
-            None => file.is_err_and(|error| is_damage(&error.to_string())),
+            None => file.is_err_and(|error| is_io_damage(&error)),
         };
         is_file_lost || !names_a_manifest(store)
     }

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::damage::is_damage;
+use super::damage::is_io_damage;
 use super::identity::{self, sync_directory};
 use super::small_files;
 
@@ -134,7 +134,7 @@ impl StoredCopy {
             Err(error) if matches!(error.kind(), NotFound | NotADirectory) => {
                 return Ok(Self::Missing);
             }
-            Err(error) if is_damage(&error.to_string()) => return Ok(Self::Damaged),
+            Err(error) if is_io_damage(&error) => return Ok(Self::Damaged),
             Err(error) => return Err(error),
         };
 

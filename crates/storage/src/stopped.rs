@@ -32,7 +32,7 @@ use self::scan::{Event, Hole, scan};
 pub use self::shadow::with_original_paths;
 use self::shadow::{Shadow, Strictness, newest_manifest};
 use super::boot::parse_index;
-use super::damage::{Ages, ReadRowsError, RowReader};
+use super::damage::{Ages, ReadRowsError, RowReader, is_inconclusive, is_io_damage};
 use super::error::{Damage, OpenError, StorageError, chain};
 use super::identity::{self, FORMAT_FILE, LOCK_FILE, STORE};
 use super::internals::{Files, TableItem};
@@ -116,6 +116,9 @@ impl StoppedStore {
         let mut losses = Vec::new();
         let level = match identity::read_level(path) {
             Ok(Some(level)) => level,
+            Err(OpenError::Io { source, .. }) if !is_io_damage(&source) => {
+                return Err(read_error(path, source));
+            }
             Ok(None) | Err(OpenError::Foreign { .. } | OpenError::Io { .. }) => {
                 losses.push(format!("{FORMAT_FILE} is missing or damaged"));
                 Level::INITIAL
@@ -408,7 +411,7 @@ fn replay(
     losses: &mut Vec<String>,
 ) -> Result<(DB, Shadow, Option<Salvage>), OpenError> {
     let io = |source| read_error(path, source);
-    let mark = synced::read(path, synced::WAL);
+    let mark = synced::try_read(path, synced::WAL).map_err(io)?;
     let synced = mark.map(|mark| mark.position);
 
     let mut first_hole = None;
@@ -429,6 +432,9 @@ fn replay(
         let error = match prepared {
             Ok(()) => match shadow.open(Strictness::AsNode) {
                 Ok(db) => return Ok((db, shadow, None)),
+                Err(error) if is_inconclusive(error.as_ref()) => {
+                    return Err(open_error(path, error));
+                }
                 Err(error) => error.into_string(),
             },
             Err(WalError::Damage(damage)) => damage.to_string(),
@@ -440,10 +446,7 @@ fn replay(
     }
 
     let logs = shadow.move_logs_aside().map_err(io)?;
-    let db = shadow.open(Strictness::Tolerant).map_err(|error| OpenError::Damaged {
-        path: path.to_owned(),
-        source: Damage::Engine(error),
-    })?;
+    let db = shadow.open(Strictness::Tolerant).map_err(|error| open_error(path, error))?;
 
     let (_, flushed_replicas) = read_meta(&db, path)?;
     let mut salvager = Salvager::new(&db, &shadow.flushed, flushed_replicas);
@@ -530,6 +533,14 @@ fn decode_cluster(bytes: &[u8]) -> Result<StoppedCluster, DecodeError> {
             })
         }
         Err(error) => Err(error),
+    }
+}
+
+fn open_error(path: &Path, source: rocksdb::Error) -> OpenError {
+    let path = path.to_owned();
+    match is_inconclusive(source.as_ref()) {
+        true => OpenError::Unavailable { path, source },
+        false => OpenError::Damaged { path, source: Damage::Engine(source) },
     }
 }
 

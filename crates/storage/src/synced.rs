@@ -14,6 +14,7 @@ use kvcore::Level;
 use parking_lot::MutexGuard;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::damage::is_io_damage;
 use super::database::Database;
 use super::small_files;
 use super::wal::{self, Position, WalDamage, WalError};
@@ -33,9 +34,21 @@ pub(super) struct SyncMark {
 }
 
 /// Reads the later of a mark's valid copies from a data directory.
-pub(super) fn read(directory: &Path, name: &str) -> Option<SyncMark> {
-    let copies = small_files::both(directory, name).into_iter();
-    copies.filter_map(|path| decode(&fs::read(path).ok()?)).max()
+pub(super) fn try_read(directory: &Path, name: &str) -> io::Result<Option<SyncMark>> {
+    let mut later = None;
+    for path in small_files::both(directory, name) {
+        match fs::read(path) {
+            Ok(bytes) => later = later.max(decode(&bytes)),
+            Err(error) if is_io_damage(&error) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(later)
+}
+
+/// Like [`try_read`], for callers that conclude nothing from a missing mark.
+fn read(directory: &Path, name: &str) -> Option<SyncMark> {
+    try_read(directory, name).ok().flatten()
 }
 
 /// Like [`read`], for the position only.

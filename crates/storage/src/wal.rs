@@ -65,16 +65,6 @@ pub(super) enum WalError {
     Io(io::Error),
 }
 
-impl WalError {
-    /// Returns whether the file's bytes are wrong or unreadable.
-    pub fn is_damage(&self) -> bool {
-        match self {
-            Self::Damage(_) => true,
-            Self::Io(error) => super::damage::is_damage(&error.to_string()),
-        }
-    }
-}
-
 impl From<io::Error> for WalError {
     fn from(error: io::Error) -> Self {
         Self::Io(error)

@@ -35,6 +35,9 @@ const COUNTS_AT: u64 = 80;
 const PORTS_AT: u64 = 112;
 const DIRECTORY_AT: u64 = 160;
 const UNREADABLE_AT: u64 = 4256;
+const OPEN_ERROR_AT: u64 = 4288;
+const OPEN_SUFFIX_AT: u64 = 4296;
+const OPEN_SUFFIX_BYTES: usize = 64;
 const CONTROL_VARIABLE: &str = "RINGKV_SYNC_CONTROL";
 
 /// The compiled library with the control files of the nodes that load it. Cheap to clone.
@@ -203,8 +206,8 @@ impl Shim {
         self.set(name, CALLS_AT, &(calls as u32).to_ne_bytes())
     }
 
-    /// Makes a process's reads of a byte range of `file` fail with EIO, as on a bad sector.
-    /// Replaces the previous range.
+    /// Makes a process's reads of a byte range of `file` fail as on a bad sector: direct reads with
+    /// ENODATA, and others with EIO. Replaces the previous range.
     ///
     /// The error follows the inode: it survives a rename or an overwrite, and a new file of the
     /// same name is readable. Keep `file` open, so that no new file reuses the inode.
@@ -217,6 +220,15 @@ impl Shim {
         let metadata = file.metadata()?;
         let fields = [metadata.dev(), metadata.ino(), range.start, range.end].map(u64::to_ne_bytes);
         self.set(name, UNREADABLE_AT, fields.as_flattened())
+    }
+
+    /// Makes a process's read-only opens of the paths that end in `suffix` fail with `errno`, such as
+    /// EMFILE. An `errno` of 0 ends the fault.
+    pub fn fail_opens(&self, name: &str, suffix: &str, errno: i32) -> anyhow::Result<()> {
+        anyhow::ensure!(suffix.len() < OPEN_SUFFIX_BYTES, "the suffix {suffix} is too long");
+        self.set(name, OPEN_ERROR_AT, &0_u64.to_ne_bytes())?;
+        self.set(name, OPEN_SUFFIX_AT, format!("{suffix}\0").as_bytes())?;
+        self.set(name, OPEN_ERROR_AT, &u64::try_from(errno)?.to_ne_bytes())
     }
 
     /// Cancels the fault of [`Shim::arm`], and returns whether it was triggered.

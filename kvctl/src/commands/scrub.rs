@@ -74,11 +74,19 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
 
     let progress = Progress::new(found.partitions, "partitions compared");
     let mut pending_at = Instant::now();
+    let mut checked = (Instant::now(), found.compared);
     while found.compared < found.partitions {
         if found.compared + found.incomplete < found.partitions {
             pending_at = Instant::now();
         } else if pending_at.elapsed() >= UNAVAILABLE_MAX {
             break;
+        }
+
+        if checked.0.elapsed() >= UNAVAILABLE_MAX {
+            if checked.1 == found.compared && failures(&client).await.is_some() {
+                break;
+            }
+            checked = (Instant::now(), found.compared);
         }
 
         progress.set(found.compared);
@@ -108,10 +116,27 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
     check_disks(&client).await?;
     if missed > 0 {
         let partitions = count(missed, "partition");
+        if let Some(causes) = failures(&client).await {
+            let message = format!("{partitions} not compared: {causes}");
+            return Err(Failure::new(Exit::CheckFailed, message)
+                .with_hint("fix the cause; the nodes retry the scrub automatically"));
+        }
         let message = format!("{partitions} not compared: some replicas are unavailable");
         return Err(Failure::new(Exit::CheckFailed, message).with_hint("kvctl status"));
     }
     Ok(())
+}
+
+/// Returns why nodes cannot check their files, if any node reports that.
+async fn failures(client: &Client) -> Option<String> {
+    let status = client.status().await.ok()?;
+    let mut causes = Vec::new();
+    for node in &status.nodes {
+        let alarms = node.info.iter().flat_map(|info| &info.alarms);
+        let failed = alarms.filter(|alarm| alarm.code == AlarmKind::ScrubFailed.code());
+        causes.extend(failed.map(|alarm| format!("on {}, {}", node.name, alarm.detail)));
+    }
+    (!causes.is_empty()).then(|| causes.join("; "))
 }
 
 /// Fails if a node has a damaged file, and notes the damage that was repaired.

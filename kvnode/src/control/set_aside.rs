@@ -1,13 +1,12 @@
 //! Deletes the files of a corrupt store once this node has replaced it (I9).
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use kvapi::alarms::AlarmKind;
 use kvcore::decisions::rejoin::{self, DiscardObstacle};
 use migration::readable_bytes;
 use retry::Backoff;
-use storage::SetAsideStore;
+use storage::{DataDirectory, SetAsideStore, with_real_paths};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -21,7 +20,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from
 
 /// Keeps the stores that were set aside for as long as the cluster may need them.
 pub(crate) struct SetAsideKeeper {
-    pub data_dir: PathBuf,
+    pub data_dir: DataDirectory,
     pub view: ViewHandle,
     pub reporter: Reporter,
     pub alarms: Alarms,
@@ -55,6 +54,7 @@ impl SetAsideKeeper {
     async fn try_delete(&self, store: &SetAsideStore, bytes: u64) -> Option<String> {
         // Messages show node IDs as names, which would spoil the directory's own name.
         let path = format!("the old store in {}", store.path.with_file_name("").display());
+        let path = with_real_paths(&path);
         let detail = format!("this node has replaced a corrupt store, and keeps {path} for now");
         self.alarms.notice(AlarmKind::DiskDamage, detail);
 

@@ -328,6 +328,8 @@ impl WorkerContext {
             Ok((due, next_ms)) => {
                 self.core.deliver_blocking(Event::ExpiredFound { group, due, next_ms })
             }
+            // The search is repeated after a timeout.
+            Err(error) if error.is_inconclusive() => {}
             Err(error) => {
                 self.core.deliver_blocking(Event::DataUnreadable { group, reason: chain(&error) })
             }
@@ -356,11 +358,26 @@ impl WorkerContext {
                     if is_wanted() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 };
 
-                if request.priority == Priority::Scrub {
-                    self.database.verify_files(partition, &mut pace);
+                let is_scrub = request.priority == Priority::Scrub;
+                if is_scrub && let Err(cause) = self.database.verify_files(partition, &mut pace) {
+                    return self.report_unchecked(request, cause);
                 }
 
-                match request.point.partition_digest(partition, generation, state, bits, pace) {
+                let digest =
+                    request.point.partition_digest(partition, generation, state, bits, pace);
+                match &digest {
+                    Ok(None) => {}
+                    Err(error) if error.is_inconclusive() => {
+                        return self
+                            .report_unchecked(request, format!("its rows: {}", chain(error)));
+                    }
+                    Ok(Some(_)) | Err(_) if is_scrub => {
+                        self.database.record_unchecked(partition, None)
+                    }
+                    Ok(Some(_)) | Err(_) => {}
+                }
+
+                match digest {
                     Ok(None) => return,
                     Ok(Some(digest)) if self.corrupt_digest => {
                         Some(digest.with_a_difference_in(CORRUPTED_SUB_RANGE))
@@ -379,6 +396,17 @@ impl WorkerContext {
         };
 
         self.core.deliver_blocking(Event::DigestComputed { group, index, digest });
+    }
+
+    /// Fails a comparison without blaming the data, so that the comparison is repeated.
+    fn report_unchecked(&self, request: &DigestRequest, cause: String) {
+        let DigestRequest { group, index, partition, priority, .. } = *request;
+        if priority == Priority::Scrub {
+            self.database.record_unchecked(partition, Some(cause));
+        } else {
+            tracing::warn!(%partition, "a comparison cannot read {cause}");
+        }
+        self.core.deliver_blocking(Event::DigestComputed { group, index, digest: None });
     }
 
     fn is_digest_wanted(&self, request: &DigestRequest) -> bool {
@@ -403,6 +431,7 @@ impl WorkerContext {
             Err(error) => {
                 if let BuildError::Storage(error) = &error
                     && !error.is_out_of_space()
+                    && !error.is_inconclusive()
                 {
                     self.core
                         .deliver_blocking(Event::DataUnreadable { group, reason: chain(error) });

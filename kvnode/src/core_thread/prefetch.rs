@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use kvcore::partition::{Need, RowRead};
 use kvcore::storage::{FetchedRow, Prefetch, Unreadable};
@@ -159,13 +160,20 @@ impl Drop for Pool {
     }
 }
 
+/// How long a read is retried after an error that says nothing about the data. The replica then stops
+/// serving, because it would otherwise block its partition's writes.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
 impl Job {
     /// Reads rows until none is left. The last thread to finish sends the result to the core.
     fn work(&self) {
         let _abort = AbortOnPanic("a prefetch thread");
+        let began = Instant::now();
         let indexes = std::iter::repeat_with(|| self.next.fetch_add(1, Ordering::Relaxed));
         let indexes = indexes.take_while(|index| *index < self.request.rows.len());
-        let fetched: Vec<FetchedRow> = indexes.filter_map(|index| self.read(index)).collect();
+        let fetched: Vec<FetchedRow> =
+            indexes.filter_map(|index| self.read(index, began)).collect();
         let mut done = self.done.lock();
         let (rows, readers) = &mut *done;
         rows.extend(fetched);
@@ -178,7 +186,7 @@ impl Job {
     }
 
     /// Reads one row. Returns `None` if it would exceed the request's byte limit.
-    fn read(&self, index: usize) -> Option<FetchedRow> {
+    fn read(&self, index: usize, began: Instant) -> Option<FetchedRow> {
         let Prefetch { ticket, rows, bytes_max } = &self.request;
         let wanted = &rows[index];
         let is_bounded = wanted.need == Need::Whole && index > 0;
@@ -186,7 +194,14 @@ impl Job {
             return None;
         }
         let generation = ticket.generation.of(wanted.kind);
-        let row = self.database.get_part(ticket.partition, generation, &wanted.key, wanted.need);
+        let row = loop {
+            match self.database.get_part(ticket.partition, generation, &wanted.key, wanted.need) {
+                Err(error) if error.is_inconclusive() && began.elapsed() < RETRY_TIMEOUT => {
+                    std::thread::sleep(RETRY_INTERVAL);
+                }
+                row => break row,
+            }
+        };
         if let (Need::Whole, Ok(Some(row))) = (wanted.need, &row) {
             let bytes = self.bytes.fetch_add(row.len(), Ordering::Relaxed) + row.len();
             if is_bounded && bytes > *bytes_max {

@@ -182,8 +182,5 @@ pub fn overload_counter(cause: Overload) -> Counter {
 /// Formats an error and its sources as one line.
 #[must_use]
 pub fn error_chain(error: &dyn std::error::Error) -> String {
-    match error.source() {
-        Some(source) => format!("{error}: {}", error_chain(source)),
-        None => error.to_string(),
-    }
+    storage::chain(error)
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use parking_lot::{Mutex, MutexGuard};
 use placement::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use storage::SidecarFile;
+use storage::{DataDirectory, SidecarFile};
 use tokio::sync::{OnceCell, oneshot, watch};
 
 pub use super::fenced::{Fenced, describe_recovery};
@@ -79,7 +79,7 @@ struct Shared {
 
 #[derive(Debug)]
 struct Backing {
-    directory: PathBuf,
+    directory: DataDirectory,
     core: Box<dyn CoreInbox>,
 }
 
@@ -143,14 +143,14 @@ impl Default for Admissions {
 impl Admissions {
     /// Loads the records of a locked data directory, and begins a new incarnation.
     pub(crate) fn open(
-        directory: &Path,
+        directory: &DataDirectory,
         core: Box<dyn CoreInbox>,
         alarms: Alarms,
     ) -> io::Result<Self> {
         let starts = Starts::read(directory)?;
         let admitted = read_admitted(directory)?;
         Ok(Self::new(
-            Some(Backing { directory: directory.to_owned(), core }),
+            Some(Backing { directory: directory.clone(), core }),
             starts,
             admitted,
             alarms,

@@ -2,7 +2,6 @@
 //! stops.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -10,7 +9,7 @@ use kvapi::alarms::AlarmKind;
 use kvcore::Level;
 use kvcore::cluster::{ClusterState, Registration};
 use kvcore::identity::Fence;
-use storage::{OpenError, SidecarFile};
+use storage::{DataDirectory, OpenError, SidecarFile};
 
 use super::{Node, StartError};
 use crate::core_handle::CoreHandle;
@@ -21,21 +20,23 @@ use crate::rpc::messages::PeerRequest;
 /// Timeout for notifying other nodes that this node is fenced.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn unreadable(directory: &Path) -> impl FnOnce(std::io::Error) -> StartError {
-    let path = directory.to_owned();
+fn unreadable(directory: &DataDirectory) -> impl FnOnce(std::io::Error) -> StartError {
+    let path = directory.configured().to_owned();
     |source| OpenError::Io { what: "reading data directory", path, source }.into()
 }
 
 /// Rejects a fenced data directory, before anything in it is changed.
-pub(super) fn check(directory: &Path) -> Result<(), StartError> {
+pub(super) fn check(directory: &DataDirectory) -> Result<(), StartError> {
     match Fenced::read(directory).map_err(unreadable(directory))? {
-        Some(fenced) => Err(StartError::Fenced(Box::new(fenced), directory.to_owned())),
+        Some(fenced) => {
+            Err(StartError::Fenced(Box::new(fenced), directory.configured().to_owned()))
+        }
         None => Ok(()),
     }
 }
 
 pub(super) fn admissions(
-    directory: &Path,
+    directory: &DataDirectory,
     core: &CoreHandle,
     alarms: &Alarms,
 ) -> Result<Admissions, StartError> {

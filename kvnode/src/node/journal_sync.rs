@@ -4,7 +4,6 @@
 //! outlive it, each side of a network partition has hubs, and the traffic grows only linearly with the cluster.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,6 +12,7 @@ use kvadmin::view::View;
 use kvcore::Level;
 use parking_lot::Mutex;
 use placement::NodeId;
+use storage::DataDirectory;
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
@@ -55,7 +55,7 @@ struct HubCursors {
 
 impl JournalSync {
     pub async fn open(
-        directory: PathBuf,
+        directory: DataDirectory,
         journal: Journal,
         local: LocalNode,
         peers: Peers,

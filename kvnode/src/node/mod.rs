@@ -190,9 +190,13 @@ impl Node {
         let disk_stall = config.settings.disk_stall;
         let journal = Journal::new(local.registration().name.clone(), Arc::clone(&cluster_clock));
         journal.hold_entries();
-        let journal_sync =
-            JournalSync::open(config.data_dir, journal.clone(), local.clone(), peers.clone())
-                .await?;
+        let journal_sync = JournalSync::open(
+            config.data_dir.clone(),
+            journal.clone(),
+            local.clone(),
+            peers.clone(),
+        )
+        .await?;
 
         let limiter = Limiter::default();
         let (recoveries, overdue_locks) = Recoveries::new();
@@ -397,7 +401,7 @@ impl Node {
             observing: observer.start(),
             threads,
         };
-        node.spawn_periodic_tasks();
+        node.spawn_periodic_tasks(config.data_dir);
         Ok(node)
     }
 

@@ -110,10 +110,18 @@ impl Node {
 pub async fn set_store_aside(config: &NodeConfig) -> Result<(), NotReplaced> {
     let former = confirm(config).await?;
 
-    let path = config.data_dir.clone();
-    let _lock = storage::lock_directory(&path)?;
+    let directory = &config.data_dir;
+    let _lock = storage::lock_directory(directory)?;
+    directory.exit_if_moved();
+    directory.release_store();
+
+    let path = directory.configured().to_owned();
     let what = "moving the damaged files of data directory";
-    SetAsideStore::create(&path, former).map_err(|source| OpenError::Io { what, path, source })?;
+    SetAsideStore::create(directory, former).map_err(|source| OpenError::Io {
+        what,
+        path,
+        source,
+    })?;
     tracing::warn!("the corrupt store was set aside: starting as this node's replacement");
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use kvcore::storage::Boot;
 use kvcore::{Faults, Settings, Shards};
 use placement::{NodeName, Weight, Zone};
-use storage::{Database, Identity, OpenError, StorageSettings};
+use storage::{DataDirectory, Database, Identity, OpenError, StorageSettings};
 use thiserror::Error;
 
 use crate::tls::Credentials;
@@ -26,7 +26,7 @@ pub(super) async fn open_store(
     let settings = StorageSettings { has_many_writers, ..config.storage.clone() };
     let data_dir = config.data_dir.clone();
 
-    let opening = tokio::task::spawn_blocking(move || Database::open(&data_dir, settings));
+    let opening = tokio::task::spawn_blocking(move || Database::open_in(&data_dir, settings));
     let step = "opening the store, which replays the write-ahead log and needs free disk space";
     let opened = log_if_slow(step, opening).await??;
 
@@ -58,7 +58,7 @@ pub struct NodeConfig {
     pub zone: Zone,
     /// The node's share of the data, relative to other nodes.
     pub weight: Weight,
-    pub data_dir: PathBuf,
+    pub data_dir: DataDirectory,
     /// The listen address for peers. Port 0 picks a free port.
     pub peer_listen: SocketAddr,
     /// The `host:port` at which peers reach this node. Defaults to the listen address.

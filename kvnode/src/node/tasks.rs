@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use storage::DataDirectory;
 use tokio::task::AbortHandle;
 
 use super::Node;
@@ -31,7 +32,7 @@ impl Drop for Tasks {
 
 impl Node {
     /// Starts the tasks that need only the node's shared handles.
-    pub(super) fn spawn_periodic_tasks(&mut self) {
+    pub(super) fn spawn_periodic_tasks(&mut self, data_dir: DataDirectory) {
         if self.rejoins {
             let rejoiner = self.rejoiner();
             self.tasks.spawn(rejoiner.run());
@@ -51,7 +52,7 @@ impl Node {
         tasks.spawn(evictor.run());
 
         let keeper = SetAsideKeeper {
-            data_dir: self.database.path().to_owned(),
+            data_dir,
             view: view.clone(),
             reporter: reporter.clone(),
             alarms: alarms.clone(),

@@ -49,7 +49,7 @@ fn config(name: &str, dir: &Path) -> NodeConfig {
         name: NodeName::parse(name).unwrap(),
         zone: Zone::parse(&format!("zone-of-{name}")).unwrap(),
         weight: Weight::new(1).unwrap(),
-        data_dir: dir.join(name),
+        data_dir: storage::DataDirectory::open(&dir.join(name)).unwrap(),
         peer_listen: "127.0.0.1:0".parse().unwrap(),
         peer_advertised: None,
         client_advertised: format!("{name}.example:7400"),
@@ -323,7 +323,7 @@ async fn a_node_with_seeds_registers_as_a_spare_and_serves_by_forwarding() {
 
     // A second node with the same name is rejected, and reports that.
     let mut duplicate_config = NodeConfig { seeds, ..config("n4", cluster.dir.path()) };
-    duplicate_config.data_dir = cluster.dir.path().join("twin");
+    duplicate_config.data_dir = config("twin", cluster.dir.path()).data_dir;
     let duplicate = Node::start(duplicate_config).await.unwrap();
     wait_for("the duplicate is rejected", async || match duplicate.info().registration_state {
         RegistrationState::Rejected(rejection) => Ok(rejection),
@@ -359,7 +359,7 @@ async fn a_wiped_node_at_a_known_address_is_rejected_and_named() {
     let (lost_id, listen) = (lost.id(), lost.peer_address());
     lost.stop().await;
     let mut wiped_config = config("n3", cluster.dir.path());
-    wiped_config.data_dir = cluster.dir.path().join("wiped");
+    wiped_config.data_dir = config("wiped", cluster.dir.path()).data_dir;
     wiped_config.peer_listen = listen;
     wiped_config.seeds = vec![address(&cluster.nodes[0])];
     let wiped = Node::start(wiped_config).await.unwrap();
@@ -504,7 +504,7 @@ async fn an_initial_node_that_stopped_after_accepting_creates_its_replicas_on_re
     .unwrap();
     // Simulate a stop immediately after the node accepted the state.
     let (database, _, _) =
-        storage::Database::open(&own_config.data_dir, own_config.storage.clone()).unwrap();
+        storage::Database::open_in(&own_config.data_dir, own_config.storage.clone()).unwrap();
     database.accept_cluster(initial_state.cluster, &std::sync::Arc::new(initial_state)).unwrap();
     drop(database);
 

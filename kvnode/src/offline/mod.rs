@@ -70,11 +70,15 @@ fn parse_and_run<A: Parser>(
     }
 }
 
-/// Checks that `directory` is a data directory and locks it.
-fn lock(directory: &Path) -> Result<std::fs::File, Error> {
+/// Checks that `directory` is a data directory and locks it. Make all changes through the result.
+fn lock(directory: &Path) -> Result<(storage::DataDirectory, std::fs::File), Error> {
     match StoppedStore::probe(directory) {
         (false, _) => Err(Error::NotADataDirectory(directory.to_owned())),
-        (true, _) => storage::lock_directory(directory).map_err(Error::Open),
+        (true, _) => {
+            let held = storage::DataDirectory::open(directory).map_err(Error::Open)?;
+            let lock = storage::lock_directory(&held).map_err(Error::Open)?;
+            Ok((held, lock))
+        }
     }
 }
 

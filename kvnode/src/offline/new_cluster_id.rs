@@ -70,10 +70,11 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
     Ok(())
 }
 
-fn change(directory: &Path, id: ClusterId) -> Result<(), Error> {
+fn change(configured: &Path, id: ClusterId) -> Result<(), Error> {
     let (database, boot, _) =
-        Database::open(directory, StorageSettings::default()).map_err(Error::Open)?;
-    let change_failed = change_error(directory);
+        Database::open(configured, StorageSettings::default()).map_err(Error::Open)?;
+    let change_failed = change_error(configured);
+    let directory = database.path();
     // Update the notes first, because a second run skips a directory that has the new ID. With its
     // record of starts cleared, a directory that still has the old ID is rejected by its old peers.
     let Starts { decisions, .. } = Starts::read(directory).map_err(&change_failed)?;
@@ -84,7 +85,7 @@ fn change(directory: &Path, id: ClusterId) -> Result<(), Error> {
         .remove(directory)
         .and_then(|()| SidecarFile::Fenced.remove(directory))
         .map_err(&change_failed)?;
-    database.change_cluster(&boot, id, forget_addresses).map_err(change_error(directory))
+    database.change_cluster(&boot, id, forget_addresses).map_err(change_error(configured))
 }
 
 fn forget_addresses(registration: &mut Registration) {

@@ -30,14 +30,14 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(Args { directory, discard, yes }: &Args) -> Result<(), Error> {
-    let _lock = lock(directory)?;
+    let (held, _lock) = lock(directory)?;
     let change_failed = change_error(directory);
-    let Some(Fenced { fence, reason }) = Fenced::read(directory).map_err(&change_failed)? else {
+    let Some(Fenced { fence, reason }) = Fenced::read(&held).map_err(&change_failed)? else {
         print_line(&format!("{} is not fenced", directory.display()));
         return Ok(());
     };
 
-    let mut starts: Starts = Starts::read(directory).map_err(&change_failed)?;
+    let mut starts: Starts = Starts::read(&held).map_err(&change_failed)?;
     let usage = |advice: &str| Err(Error::Usage(format!("{reason}. {advice}")));
     if *discard && !starts.decisions.discard(&fence) {
         return usage("--discard applies only to replicas that a recovery did not include");
@@ -64,11 +64,11 @@ pub(super) fn run(Args { directory, discard, yes }: &Args) -> Result<(), Error> 
         return Err(Error::Usage("nothing was changed: pass --yes to continue".to_owned()));
     }
 
-    SidecarFile::Starts.write(directory, &starts).map_err(&change_failed)?;
+    SidecarFile::Starts.write(&held, &starts).map_err(&change_failed)?;
     if matches!(fence, Fence::Rejected { reason: IdentityConflict::Outvoted, .. }) {
-        SidecarFile::Peers.remove(directory).map_err(&change_failed)?;
+        SidecarFile::Peers.remove(&held).map_err(&change_failed)?;
     }
-    SidecarFile::Fenced.remove(directory).map_err(&change_failed)?;
+    SidecarFile::Fenced.remove(&held).map_err(&change_failed)?;
 
     print_line(&format!("{} is unfenced: start the node", directory.display()));
     Ok(())

@@ -374,10 +374,12 @@ impl LocalStore {
     pub(crate) fn read_failed(&self, partition: PartitionId, error: &StorageError) -> Rejection {
         let reason = error.to_string();
         if self.counters.failures.failed(partition, &reason) {
-            tracing::error!(%partition, "a read failed: {reason}");
+            tracing::error!(%partition, "a read failed: {}", chain(error));
         }
         let group = GroupId::of_partition(partition);
-        self.core.try_deliver(Event::DataUnreadable { group, reason: chain(error) });
+        if !error.is_inconclusive() {
+            self.core.try_deliver(Event::DataUnreadable { group, reason: chain(error) });
+        }
         Rejection::Storage { reason }
     }
 }

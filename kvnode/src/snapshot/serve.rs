@@ -170,7 +170,9 @@ impl SnapshotSource {
                 tracing::warn!(%partition, chunk = number, "cannot read a snapshot to send it: {error}");
                 responder.reject(Rejection::NoSnapshot);
                 self.snapshots.discard(id);
-                self.core.deliver(Event::DataUnreadable { group, reason: chain(&error) }).await;
+                if !error.is_inconclusive() {
+                    self.core.deliver(Event::DataUnreadable { group, reason: chain(&error) }).await;
+                }
             }
             Err(_stopping) => responder.reject(Rejection::ShuttingDown),
         }

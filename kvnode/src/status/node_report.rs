@@ -342,6 +342,10 @@ impl Reporter {
         for finding in self.parts.database.take_findings() {
             alarms.notice(AlarmKind::DiskDamage, finding);
         }
+        let unchecked = self.parts.database.unchecked().map(|(partition, cause)| {
+            format!("the scrub of partition {partition} cannot read {cause}")
+        });
+        alarms.set_and_log(AlarmKind::ScrubFailed, unchecked);
         alarms.set_condition(AlarmKind::DiskFull, self.lack_of_space());
         alarms.reports()
     }

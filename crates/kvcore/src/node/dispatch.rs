@@ -105,6 +105,10 @@ impl<R> Parts<R> {
             }
             Event::DigestComputed { group, index, digest } => {
                 if let Some(replica) = self.touch(group) {
+                    // Without a failed read, the data is unchecked rather than unreadable.
+                    if digest.is_none() && !replica.rebuilder.has_failed_reads {
+                        replica.verifier.retry_scrub(index, turn);
+                    }
                     replica.verifier.own_digest(
                         &replica.raft,
                         &mut replica.proposer,

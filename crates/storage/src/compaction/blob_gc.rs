@@ -110,7 +110,7 @@ fn check_files(database: &Database, files: &[BlobFile]) -> Result<(), Obstacle> 
         if database.is_stopping() {
             return Err(Obstacle::Stopping);
         }
-        if blobs::unreadable_ranges(&database.path_of(&file), file.bytes).is_empty() {
+        if blobs::unreadable_ranges(&database.path_of(&file), file.bytes)?.is_empty() {
             continue;
         }
 

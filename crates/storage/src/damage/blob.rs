@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 
-use super::GenerationId;
+use super::{GenerationId, unless_damaged};
 use crate::blobs;
 use crate::compaction::inspect::{self, DeletedRanges, KeyVersion};
 use crate::database::Database;
@@ -17,14 +17,14 @@ impl Database {
         file: &LiveFile,
     ) -> Result<BTreeSet<GenerationId>, EngineError> {
         let path = self.path_of(file);
-        let suspect = blobs::unreadable_ranges(&path, file.bytes);
+        let suspect = blobs::unreadable_ranges(&path, file.bytes)?;
         let mut dependents = BTreeSet::new();
         if suspect.is_empty() {
             // Only the checksum of the whole file is wrong, so any value may be.
             self.add_references(file, &keys::everything(), None, &mut dependents)?;
         }
 
-        let readable = blobs::open_framed(&path, file.bytes).ok();
+        let readable = unless_damaged(blobs::open_framed(&path, file.bytes))?;
         for range in suspect {
             self.add_references(file, &range, readable.as_ref(), &mut dependents)?;
         }
@@ -40,6 +40,7 @@ impl Database {
         found: &mut BTreeSet<GenerationId>,
     ) -> Result<(), EngineError> {
         let mut previous_key = Vec::new();
+        let mut failure = None;
         let mut visit = |version: KeyVersion<'_>| {
             if version.key >= &range.to[..] {
                 return false;
@@ -50,18 +51,22 @@ impl Database {
             if is_newest
                 && let Some((number, offset)) = version.blob_location()
                 && number == file.name.number()
-                && !readable.is_some_and(|file| {
-                    blobs::is_value_intact(file, version.key, offset, version.blob_bytes)
-                })
                 && let Some((partition, generation, _)) = keys::parse_data(version.key)
             {
-                found.insert((partition, generation.without_system()));
+                let is_intact = readable.map_or(Ok(false), |file| {
+                    blobs::is_value_intact(file, version.key, offset, version.blob_bytes)
+                });
+                match is_intact {
+                    Ok(true) => {}
+                    Ok(false) => found.extend([(partition, generation.without_system())]),
+                    Err(error) => failure = Some(error),
+                }
             }
             true
         };
 
         match inspect::visit_versions(self, &range.from, DeletedRanges::Skip, &mut visit) {
-            true => Ok(()),
+            true => failure.map_or(Ok(()), |error| Err(error.into())),
             false => Err(EngineError("a table file is unreadable".to_owned())),
         }
     }

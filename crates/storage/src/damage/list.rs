@@ -13,17 +13,13 @@ use std::path::Path;
 use kvcore::{Generation, Level};
 use placement::PartitionId;
 
-use super::GenerationId;
+use super::{GenerationId, is_damage};
+use crate::held_paths::{data_directory_of_store, without_store_paths};
 use crate::identity::remove_if_present;
 use crate::internals::FileName;
 use crate::small_files::replace;
 
 const LIST: &str = "DAMAGED";
-
-/// The texts of errors that are caused by the stored bytes or the medium. A lack of permissions,
-/// memory or descriptors is not among them.
-const DAMAGE_TEXTS: [&str; 5] =
-    ["Corruption", "Input/output error", "No such file", "Bad message", "needs cleaning"];
 
 /// The texts of failed writes. Their files are new, and never come into use.
 const WRITE_TEXTS: [&str; 8] = [
@@ -89,7 +85,7 @@ pub(super) fn save(directory: &Path, list: &List, level: Level) -> io::Result<()
 /// Adds the damaged table file that a fatal error names, if any.
 pub(crate) fn persist_for_next_start(message: &str) {
     let Some((name @ FileName::Table(_), store)) = damaged_file_in(message) else { return };
-    let Some(directory) = Path::new(store).parent() else { return };
+    let Some(directory) = data_directory_of_store(store) else { return };
 
     let append = || -> io::Result<()> {
         let mut list = File::options().create(true).append(true).open(directory.join(LIST))?;
@@ -101,25 +97,17 @@ pub(crate) fn persist_for_next_start(message: &str) {
     }
 }
 
-/// Returns whether an error is caused by the stored bytes or the medium.
-pub(crate) fn is_damage(message: &str) -> bool {
-    DAMAGE_TEXTS.iter().any(|text| message.contains(text))
-}
-
-/// Returns the file that an error reports as damaged, and the file's directory.
+/// Returns the file that an error reports as damaged, and the text that ends with the file's directory.
 pub(crate) fn damaged_file_in(message: &str) -> Option<(FileName, &str)> {
-    if !is_damage(message) || WRITE_TEXTS.iter().any(|text| message.contains(text)) {
+    let without_paths = without_store_paths(message);
+    if !is_damage(message) || WRITE_TEXTS.iter().any(|text| without_paths.contains(text)) {
         return None;
     }
 
-    let ends = [".sst", ".blob"].into_iter();
-    let end =
-        ends.filter_map(|extension| Some(message.find(extension)? + extension.len())).min()?;
-    let (before, name) = message[..end].rsplit_once('/')?;
-    let after = |word: &str| Some(before.rfind(word)? + word.len());
-    let words = [" in ", " from ", " file ", " open ", ": "];
-    let start = words.into_iter().filter_map(after).max()?;
-    Some((FileName::parse(name)?, &before[start..]))
+    message.match_indices('/').find_map(|(at, _)| {
+        let name = message[at + 1..].split([' ', ':', ',', ';', ')']).next()?;
+        Some((FileName::parse(name.trim_end_matches('.'))?, &message[..at]))
+    })
 }
 
 #[cfg(test)]
@@ -155,7 +143,11 @@ mod tests {
             ("IO error: While appending to file: /db/000016.sst: Input/output error", None),
             ("IO error: Input/output error", None),
         ] {
-            assert_eq!(damaged_file_in(message), expected, "{message}");
+            let found = damaged_file_in(message);
+            assert_eq!(found.map(|it| it.0), expected.map(|it| it.0), "{message}");
+            if let Some(((_, text), (_, directory))) = found.zip(expected) {
+                assert!(text.ends_with(directory), "{message}");
+            }
         }
     }
 

@@ -6,6 +6,7 @@
 
 mod ages;
 mod blob;
+mod classify;
 mod list;
 mod readable;
 mod removal;
@@ -28,7 +29,8 @@ use crate::keys::Family;
 use crate::read_point::Mark;
 
 pub(crate) use ages::Ages;
-pub(crate) use list::{damaged_file_in, is_damage, persist_for_next_start};
+pub(crate) use classify::{Cause, is_damage, is_inconclusive, is_io_damage, unless_damaged};
+pub(crate) use list::{damaged_file_in, persist_for_next_start};
 pub use readable::ReadRowsError;
 pub(crate) use rewrite::PendingRewrites;
 pub(crate) use row_reader::RowReader;
@@ -47,6 +49,8 @@ pub(crate) struct DamageState {
     /// Held while the list is written and compactions are switched, which may wait for the disk.
     publishing: Mutex<()>,
     findings: Mutex<Vec<String>>,
+    /// The partitions whose last scrub has left a file unchecked, with the causes.
+    unchecked: Mutex<BTreeMap<PartitionId, String>>,
     /// For each damaged file that a rebuild has checked, whether reads of it can return wrong rows.
     staleness: Mutex<BTreeMap<FileName, bool>>,
     /// Whether the files or a replica's generation have changed since the files' ages were recorded.

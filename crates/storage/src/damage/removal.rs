@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use placement::PartitionId;
 
 use super::verify::FileFault;
-use super::{DamagedFile, GenerationId, Stage, is_damage};
+use super::{Cause, DamagedFile, GenerationId, Stage, is_damage};
 use crate::database::Database;
 use crate::error::{StorageError, chain};
 use crate::internals::{EngineError, FileName, LiveFile, TableItem};
@@ -111,7 +111,7 @@ impl Database {
         let cause = fault.as_ref().map_or("a read has failed".to_owned(), ToString::to_string);
         self.report_finding(format!("the file {} is damaged: {cause}", file.name));
         if file.family != Family::Data {
-            return Ok(fault.map(|_| irreplaceable(!cause.contains("Input/output error"))));
+            return Ok(fault.map(|_| irreplaceable(Cause::of_message(&cause) != Cause::Media)));
         }
 
         let is_suspect = |it: &GenerationId| earlier.as_ref().is_none_or(|list| list.contains(it));

@@ -11,9 +11,10 @@ use crc_fast::{CrcAlgorithm, Digest};
 use placement::PartitionId;
 use thiserror::Error;
 
-use super::is_damage;
+use super::{is_damage, is_io_damage};
 use crate::blobs;
 use crate::database::Database;
+use crate::error::chain;
 use crate::internals::{EngineError, FileName, LiveFile};
 use crate::keys::{self, Family};
 
@@ -41,17 +42,26 @@ impl EngineError {
     }
 }
 
+impl From<io::Error> for EngineError {
+    fn from(error: io::Error) -> Self {
+        Self(error.to_string())
+    }
+}
+
 impl Database {
     /// Verifies the files of one partition, and that partition's share of the files that all
     /// partitions use. Scrubbing every local voter therefore verifies the whole data directory.
-    pub fn verify_files(&self, partition: PartitionId, pace: Pace<'_>) {
+    ///
+    /// # Errors
+    /// The reason why a file is unchecked. The scrub must be repeated.
+    pub fn verify_files(&self, partition: PartitionId, pace: Pace<'_>) -> Result<(), String> {
         let mut voters = self.replica_records();
         voters.retain(|(_, record)| record.configuration.is_voter(record.replica));
         let voters: Vec<_> = voters.iter().filter_map(|(group, _)| group.partition()).collect();
         let is_own_share =
             |number: u64| voters.get(number as usize % voters.len().max(1)) == Some(&partition);
 
-        self.verify_logs(is_own_share);
+        let mut verified = self.verify_logs(is_own_share).map_err(|it| format!("a log file: {it}"));
         for file in self.live_files() {
             let is_own = match sole_partition(&file).filter(|owner| voters.contains(owner)) {
                 Some(owner) => owner == partition,
@@ -63,18 +73,48 @@ impl Database {
 
             let is_intact = match file.checksum {
                 Some(expected) => match checksum_on_disk(&self.path_of(&file), pace) {
-                    Ok(None) => return,
-                    Ok(Some(found)) => found == expected,
-                    Err(error) => !is_damage(&error.to_string()),
+                    Ok(None) => return verified,
+                    Ok(Some(found)) => Ok(found == expected),
+                    Err(error) if is_io_damage(&error) => Ok(false),
+                    Err(error) => Err(error.to_string()),
                 },
-                None if pace(file.bytes as usize).is_break() => return,
-                None => !matches!(self.find_fault(&file), Ok(Some(_))),
+                None if pace(file.bytes as usize).is_break() => return verified,
+                None => self.find_fault(&file).map(|it| it.is_none()).map_err(|it| chain(&it)),
             };
             // A compaction may have deleted the file meanwhile.
-            if !is_intact && self.live_files().iter().any(|live| live.name == file.name) {
-                self.record_damaged_file(file.name);
+            if is_intact == Ok(true) || !self.live_files().iter().any(|it| it.name == file.name) {
+                continue;
+            }
+            match is_intact {
+                Ok(_) => self.record_damaged_file(file.name),
+                Err(cause) => verified = verified.and(Err(format!("{}: {cause}", file.name))),
             }
         }
+        verified
+    }
+
+    /// Records why a partition's scrub has left data unchecked, or with `None` that it has not.
+    pub fn record_unchecked(&self, partition: PartitionId, cause: Option<String>) {
+        let mut unchecked = self.inner.damage.unchecked.lock();
+        match cause {
+            Some(cause) => unchecked.insert(partition, cause),
+            None => unchecked.remove(&partition),
+        };
+    }
+
+    /// Returns a local partition whose last scrub has left data unchecked, and the cause.
+    #[must_use]
+    pub fn unchecked(&self) -> Option<(PartitionId, String)> {
+        if self.inner.damage.unchecked.lock().is_empty() {
+            return None;
+        }
+
+        let local = self.try_generations();
+        let mut unchecked = self.inner.damage.unchecked.lock();
+        if let Ok(local) = local {
+            unchecked.retain(|partition, _| local.iter().any(|(it, _)| it == partition));
+        }
+        unchecked.first_key_value().map(|(partition, cause)| (*partition, cause.clone()))
     }
 
     /// Records the files that are missing or have the wrong size. RocksDB opens most files only when
@@ -83,7 +123,7 @@ impl Database {
         for file in self.live_files() {
             let is_damaged = match fs::metadata(self.path_of(&file)) {
                 Ok(metadata) => metadata.len() != file.bytes,
-                Err(error) => is_damage(&error.to_string()),
+                Err(error) => is_io_damage(&error),
             };
             if is_damaged && self.live_files().iter().any(|live| live.name == file.name) {
                 self.record_damaged_file(file.name);
@@ -98,10 +138,10 @@ impl Database {
         drop_cached_pages(&path);
         let checksum = match checksum_on_disk(&path, &mut |_| ControlFlow::Continue(())) {
             Ok(checksum) => checksum,
-            Err(error) if is_damage(&error.to_string()) => {
+            Err(error) if is_io_damage(&error) => {
                 return Ok(Some(FileFault::Unreadable(error.to_string())));
             }
-            Err(error) => return Err(EngineError(error.to_string())),
+            Err(error) => return Err(error.into()),
         };
         if file.checksum.is_some() && file.checksum == checksum {
             return Ok(None);
@@ -114,7 +154,7 @@ impl Database {
                 Err(error) => return Err(error),
             },
             FileName::Blob(_) => {
-                let ranges = blobs::unreadable_ranges(&path, file.bytes);
+                let ranges = blobs::unreadable_ranges(&path, file.bytes)?;
                 ranges.first().map(|_| "a value is unreadable".to_owned())
             }
         };

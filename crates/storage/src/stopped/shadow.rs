@@ -4,7 +4,7 @@
 //! the other files.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
 
@@ -14,6 +14,7 @@ use tempfile::TempDir;
 
 use super::flushed::Flushed;
 use super::read_error;
+use crate::damage::unless_damaged;
 use crate::error::{Damage, OpenError};
 use crate::identity::STORE;
 use crate::options::{self, StorageSettings};
@@ -72,7 +73,7 @@ impl Shadow {
             name = newest;
         }
 
-        let mark = synced::read(path, synced::MANIFEST);
+        let mark = synced::try_read(path, synced::MANIFEST).map_err(io)?;
         manifest::prepare(shadow, mark.map(|mark| mark.position))
             .and_then(|()| manifest::verify(shadow, mark))
             .map_err(|error| match error {
@@ -168,20 +169,18 @@ fn fill(shadow: &Path, store: &Path) -> io::Result<()> {
 /// Copies a file. Pages that cannot be read become damaged pages of the copy.
 fn copy_readable(from: &Path, to: &Path) -> io::Result<()> {
     let length = fs::metadata(from)?.len();
-    let source = match File::open(from) {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => return Err(error),
-        source => source.ok(),
-    };
-    let read = |bytes: &mut [u8], offset| {
-        source.as_ref().is_some_and(|file| file.read_exact_at(bytes, offset).is_ok())
+    let source = unless_damaged(File::open(from))?;
+    let read = |bytes: &mut [u8], offset| match &source {
+        Some(file) => unless_damaged(file.read_exact_at(bytes, offset)).map(|it| it.is_some()),
+        None => Ok(false),
     };
 
     let mut target = File::create(to)?;
     for start in (0..length).step_by(CHUNK_BYTES) {
         let mut chunk = vec![0; (length - start).min(CHUNK_BYTES as u64) as usize];
-        if !read(&mut chunk, start) {
+        if !read(&mut chunk, start)? {
             for (offset, page) in (start..).step_by(PAGE_BYTES).zip(chunk.chunks_mut(PAGE_BYTES)) {
-                if !read(page, offset) {
+                if !read(page, offset)? {
                     page.fill(UNREADABLE);
                 }
             }

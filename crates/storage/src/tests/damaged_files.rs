@@ -88,7 +88,7 @@ pub(super) fn flip(path: &Path, percent: usize) {
 
 fn scrub(database: &Database) {
     for partition in PARTITIONS {
-        database.verify_files(partition, &mut |_| ControlFlow::Continue(()));
+        database.verify_files(partition, &mut |_| ControlFlow::Continue(())).unwrap();
     }
 }
 

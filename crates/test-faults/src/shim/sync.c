@@ -28,6 +28,8 @@
  * 160       the directory whose files the fault strikes, ended by a zero
  * 4256 u64  the device and the inode of a file with an unreadable range
  * 4272 u64  the start and the end of that range; the end is 0 if there is none
+ * 4288 u64  the error of each read-only open of a file with the suffix below; 0 for none
+ * 4296      that suffix, ended by a zero
  */
 #define _GNU_SOURCE
 #undef _FORTIFY_SOURCE
@@ -74,6 +76,8 @@ struct control {
     _Atomic uint64_t from_ports[REDIRECTS], to_ports[REDIRECTS];
     char directory[PATH_MAX];
     _Atomic uint64_t unreadable_device, unreadable_inode, unreadable_start, unreadable_end;
+    _Atomic uint64_t open_error;
+    char open_suffix[64];
 };
 
 static struct control *control;
@@ -281,13 +285,15 @@ static int has_unreadable_range(int file) {
 
 /*
  * Shortens a read so that it ends before the unreadable range, as the kernel does before a bad
- * sector. Returns 0 and sets errno if the read starts in the range.
+ * sector. Returns 0 and sets errno if the read starts in the range. A direct read fails as a whole,
+ * with the block layer's own error.
  */
-static int limit_to_readable(uint64_t offset, size_t *bytes) {
+static int limit_to_readable(int file, uint64_t offset, size_t *bytes) {
     uint64_t start = control->unreadable_start;
     if (offset >= control->unreadable_end || offset + *bytes <= start) return 1;
-    if (offset >= start) {
-        errno = EIO;
+    int is_direct = fcntl(file, F_GETFL) & O_DIRECT;
+    if (is_direct || offset >= start) {
+        errno = is_direct ? ENODATA : EIO;
         return 0;
     }
     *bytes = start - offset;
@@ -295,7 +301,8 @@ static int limit_to_readable(uint64_t offset, size_t *bytes) {
 }
 
 ssize_t read(int file, void *to, size_t bytes) {
-    if (has_unreadable_range(file) && !limit_to_readable(lseek(file, 0, SEEK_CUR), &bytes)) return -1;
+    if (has_unreadable_range(file)
+        && !limit_to_readable(file, lseek(file, 0, SEEK_CUR), &bytes)) return -1;
     return is_struck(READ, file) ? failed() : syscall(SYS_read, file, to, bytes);
 }
 
@@ -305,7 +312,7 @@ ssize_t pread64(int file, void *to, size_t bytes, off64_t offset) {
         if (is_core()) control->core_reads++;
     }
     if (control != NULL) delay(&control->read_delay_micros);
-    if (has_unreadable_range(file) && !limit_to_readable(offset, &bytes)) return -1;
+    if (has_unreadable_range(file) && !limit_to_readable(file, offset, &bytes)) return -1;
     return is_struck(READ, file) ? failed() : syscall(SYS_pread64, file, to, bytes, offset);
 }
 
@@ -316,7 +323,8 @@ ssize_t pread(int file, void *to, size_t bytes, off_t offset) {
 /* RocksDB reads its logs with this, and libc does not call the read above. */
 size_t(fread_unlocked)(void *to, size_t size, size_t count, FILE *stream) {
     size_t bytes = size * count;
-    if (has_unreadable_range(fileno(stream)) && !limit_to_readable(ftello(stream), &bytes)) return 0;
+    if (has_unreadable_range(fileno(stream))
+        && !limit_to_readable(fileno(stream), ftello(stream), &bytes)) return 0;
     if (is_struck(READ, fileno(stream))) bytes = 0;
     if (bytes == size * count) return fread(to, size, count, stream);
 
@@ -368,10 +376,22 @@ int connect(int file, const struct sockaddr *address, socklen_t length) {
 }
 
 static int is_on_disk(const char *path) {
+    /* A node reaches its data directory through a descriptor. */
+    if (strncmp(path, "/proc/self/fd/", 14) == 0) return 1;
     return strncmp(path, "/proc/", 6) != 0 && strncmp(path, "/sys/", 5) != 0;
 }
 
+static int has_open_suffix(const char *path) {
+    size_t length = strlen(path), suffix = strlen(control->open_suffix);
+    return length >= suffix && strcmp(path + length - suffix, control->open_suffix) == 0;
+}
+
 static int counted_open(int directory, const char *path, int flags, mode_t mode) {
+    int error = control == NULL ? 0 : (int)control->open_error;
+    if (error != 0 && (flags & O_ACCMODE) == O_RDONLY && has_open_suffix(path)) {
+        errno = error;
+        return -1;
+    }
     if (is_measuring() && is_on_disk(path) && is_core()) {
         if ((flags & O_ACCMODE) == O_RDONLY) control->core_read_opens++;
         else control->core_write_opens++;

@@ -5,11 +5,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use kvcore::Level;
 use migration::since::at_level;
+use storage::DataDirectory;
 
 use super::{Cursor, Entry, Journal};
 
@@ -22,6 +23,8 @@ const READ_BYTES_MAX: u64 = 64 << 20;
 #[derive(Debug)]
 pub(crate) struct JournalFile {
     path: PathBuf,
+    /// Keeps `path` valid.
+    _directory: DataDirectory,
     journal: Journal,
     saved: Cursor,
     /// `None` if the file may end in a partial line.
@@ -30,7 +33,7 @@ pub(crate) struct JournalFile {
 
 impl JournalFile {
     /// Adds the saved entries to `journal`. Damaged lines are skipped.
-    pub fn load(directory: &Path, journal: Journal) -> Self {
+    pub fn load(directory: &DataDirectory, journal: Journal) -> Self {
         let path = directory.join(NAME);
         if let Ok(file) = File::open(&path) {
             let lines =
@@ -39,7 +42,13 @@ impl JournalFile {
                 lines.filter_map(|line| with_all_fields(|| serde_json::from_slice(&line).ok())),
             );
         }
-        Self { path, journal, saved: Cursor::default(), appended: None }
+        Self {
+            path,
+            _directory: directory.clone(),
+            journal,
+            saved: Cursor::default(),
+            appended: None,
+        }
     }
 
     /// Returns when [`JournalFile::save`] was last called, in Unix milliseconds.

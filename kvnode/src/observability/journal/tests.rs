@@ -99,13 +99,14 @@ fn the_file_survives_damage_and_stays_bounded() {
     let path = directory.path().join("EVENTS");
     std::fs::write(&path, [b"\0\xff\n", line.as_bytes(), b"\n{\"at_"].concat()).unwrap();
     let (first, second) = (journal(), journal());
-    let mut file = JournalFile::load(directory.path(), first.clone());
+    let mut file =
+        JournalFile::load(&storage::DataDirectory::open(directory.path()).unwrap(), first.clone());
     assert_eq!(all(&first), [entry(Kind::NodeDown, "n2", 1)]);
     for at_ms in 2..5000 {
         first.merge([entry(Kind::NodeDown, "n3", at_ms)]);
         file.save().unwrap();
     }
-    JournalFile::load(directory.path(), second.clone());
+    JournalFile::load(&storage::DataDirectory::open(directory.path()).unwrap(), second.clone());
     assert_eq!(all(&second), all(&first));
     assert!(std::fs::read_to_string(path).unwrap().lines().count() < 2100);
 }
@@ -118,8 +119,10 @@ fn a_step_back_of_the_wall_time_keeps_the_order_also_in_the_file() {
     let (first, second) = (journal(), journal());
     first.merge([after.clone(), before.clone()]);
 
-    JournalFile::load(directory.path(), first).save().unwrap();
-    JournalFile::load(directory.path(), second.clone());
+    JournalFile::load(&storage::DataDirectory::open(directory.path()).unwrap(), first)
+        .save()
+        .unwrap();
+    JournalFile::load(&storage::DataDirectory::open(directory.path()).unwrap(), second.clone());
     assert_eq!(all(&second), [before, after]);
 }
 

@@ -6,6 +6,7 @@
 
 mod filter;
 mod raft;
+mod real_paths;
 
 use std::io::IsTerminal;
 use std::sync::OnceLock;
@@ -53,7 +54,7 @@ pub(crate) fn start(level: &str, format: LogFormat) -> Result<(), FilterError> {
 
     let is_coloured = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let builder = NonBlockingBuilder::default().buffered_lines_limit(QUEUED_LINES_MAX);
-    let (queue, worker) = builder.thread_name("kvnode-log").finish(std::io::stderr());
+    let (queue, worker) = builder.thread_name("kvnode-log").finish(real_paths::Stderr(format));
     DROPPED.get_or_init(|| queue.error_counter());
     storage::flush_before_exit(move || drop(worker));
     let lines = tracing_subscriber::fmt::layer().with_writer(queue);

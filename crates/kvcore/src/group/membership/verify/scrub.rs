@@ -13,6 +13,7 @@ use crate::group::raft_group::RaftGroup;
 use crate::group::replication::leadership::Leadership;
 use crate::group::turn::Turn;
 use crate::group::write::propose::Proposer;
+use crate::ids::LogIndex;
 use crate::message::PeerMessage;
 use crate::storage::Comparison;
 
@@ -85,6 +86,13 @@ impl Verifier {
         let voters = others.filter(|member| configuration.is_voter(member.replica)).copied();
         let participants = (voters.collect(), ComparisonRoles::default());
         self.compare_with(raft, leadership, proposer, participants, Some(due_ms), turn);
+    }
+
+    /// Abandons the scrub at `index`, and repeats it after a pause.
+    pub fn retry_scrub<R>(&mut self, index: LogIndex, turn: &Turn<'_, R>) {
+        if self.pending.take_if(|pending| pending.is_scrub() && pending.index == index).is_some() {
+            self.next_attempt = turn.now + RETRY_INTERVAL;
+        }
     }
 
     /// Stops waiting for the digests of a scrub. The partition stays due.
