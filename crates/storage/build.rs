@@ -2,11 +2,13 @@
 //! version.
 
 fn main() {
-    const SOURCES: [&str; 9] = [
+    const SOURCES: [&str; 11] = [
+        "src/blob_tags.cc",
         "src/compaction/inspect.cc",
         "src/compaction/rate.cc",
         "src/compaction/tombstones.cc",
         "src/internals.cc",
+        "src/log/tables.cc",
         "src/memtable.cc",
         "src/page/without_blobs.cc",
         "src/readahead.cc",

@@ -72,6 +72,9 @@ pub enum Event<R> {
         /// The entries from `low` on; empty if the log was truncated in the meantime.
         entries: Vec<Entry>,
     },
+    /// A group's log on disk may be unreadable up to an index. The entries in memory are written again,
+    /// and the other unreadable ones are truncated. The reply follows the write, which is not synced.
+    LogUnreadable { group: GroupId, through: LogIndex, reply: Option<R> },
     /// The result of [`Effect::Prefetch`].
     Prefetched {
         ticket: PrefetchTicket,

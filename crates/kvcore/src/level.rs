@@ -248,6 +248,10 @@ impl Level {
 
     /// A replica records that it needs a snapshot, and a comparison's verdict is logged.
     pub const VERDICTS: Self = Self(19);
+    /// Each record in a blob file has a tag of its place, which tells it from a stale record.
+    pub const BLOB_TAGS: Self = Self(19);
+    /// Each table file of the Raft logs names the last entry of each group.
+    pub const LOG_TABLE_ENDS: Self = Self(19);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::VERDICTS;

@@ -59,6 +59,22 @@ pub struct ReplicaRecord {
     pub is_log_in_doubt: bool,
 }
 
+impl ReplicaRecord {
+    /// Truncates the log through an applied entry, which may be the last one. The start of that entry's
+    /// term is kept, which tells this truncation from a snapshot.
+    pub fn discard_log_through(&mut self, last: LogPosition) {
+        let started = self.terms.partition_point(|run| run.index <= last.index);
+        self.terms.drain(..started.saturating_sub(1));
+        self.truncated = last;
+    }
+
+    /// Returns whether nothing has been applied since the replica was created or installed a snapshot.
+    #[must_use]
+    pub fn is_at_snapshot(&self, applied: LogPosition) -> bool {
+        self.truncated == applied && self.terms.first().is_none_or(|run| run.index > applied.index)
+    }
+}
+
 /// The result of comparing all replicas of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {

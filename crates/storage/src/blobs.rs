@@ -13,15 +13,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use kvcore::Level;
 
 use super::database::Database;
+use super::internals::LiveFile;
 use super::keys::{self, Family, KeyRange};
 use super::wal::masked_crc32c;
 
 /// Layout of a blob file (`blob_log_format.h`): a header, records, a footer. A record starts with
-/// the lengths of its key and its value (8 bytes each), an expiry (8), a checksum of these (4) and
+/// the lengths of its key and its value (8 bytes each), a [tag](super::blob_tags) (8), a checksum of these (4) and
 /// a checksum of key and value (4).
 const FILE_HEADER_BYTES: usize = 30;
 const FILE_FOOTER_BYTES: usize = 32;
-const RECORD_HEADER_BYTES: usize = 32;
+pub(super) const RECORD_HEADER_BYTES: usize = 32;
 const MAGIC: [u8; 4] = 2_395_959_u32.to_le_bytes();
 
 /// Whether blob files are enabled, and their cached sizes.
@@ -142,13 +143,13 @@ impl Database {
     }
 }
 
-/// Returns the key ranges in which a blob file of `bytes` bytes may have unreadable values. Its records
+/// Returns the key ranges in which a blob file may have unreadable or stale values. Its records
 /// are in key order, so the intact ones bound each range.
-pub(super) fn unreadable_ranges(path: &Path, bytes: u64) -> Vec<KeyRange> {
+pub(super) fn unreadable_ranges(database: &Database, blob: &LiveFile) -> Vec<KeyRange> {
     let mut ranges = Vec::new();
     let mut suspect = keys::everything();
     let mut is_after_damage = false;
-    let visited = visit_records(path, bytes, |key| {
+    let visited = visit_records(database, blob, |key| {
         let Some(key) = key else {
             is_after_damage = true;
             return;
@@ -169,10 +170,15 @@ pub(super) fn unreadable_ranges(path: &Path, bytes: u64) -> Vec<KeyRange> {
 }
 
 /// Visits each record's key, or `None` for a corrupt record. Fails if it cannot find the next record.
-fn visit_records(path: &Path, bytes: u64, mut visit: impl FnMut(Option<&[u8]>)) -> io::Result<()> {
+fn visit_records(
+    database: &Database,
+    blob: &LiveFile,
+    mut visit: impl FnMut(Option<&[u8]>),
+) -> io::Result<()> {
     let frame = (FILE_HEADER_BYTES + FILE_FOOTER_BYTES) as u64;
-    let mut left = bytes.checked_sub(frame).ok_or(io::ErrorKind::InvalidData)?;
-    let mut file = BufReader::with_capacity(64 << 10, open_framed(path, bytes)?);
+    let mut left = blob.bytes.checked_sub(frame).ok_or(io::ErrorKind::InvalidData)?;
+    let mut file =
+        BufReader::with_capacity(64 << 10, open_framed(&database.path_of(blob), blob.bytes)?);
 
     let mut record = Vec::new();
     while left > 0 {
@@ -188,7 +194,9 @@ fn visit_records(path: &Path, bytes: u64, mut visit: impl FnMut(Option<&[u8]>)) 
 
         record.resize(bytes as usize, 0);
         file.read_exact(&mut record)?;
-        let is_intact = head[28..] == masked_crc32c(&record);
+        let offset = blob.bytes - FILE_FOOTER_BYTES as u64 - left;
+        let is_intact = head[28..] == masked_crc32c(&record)
+            && database.files().accepts_blob_tag(blob.name.number(), offset, &head);
         visit(is_intact.then(|| &record[..key_bytes as usize]));
         left -= with_head;
     }
@@ -207,16 +215,25 @@ pub(super) fn open_framed(path: &Path, bytes: u64) -> io::Result<File> {
 }
 
 /// Returns whether the record of a key, whose value has this offset and size, is intact.
-pub(super) fn is_value_intact(file: &File, key: &[u8], offset: u64, bytes: u64) -> bool {
+pub(super) fn is_value_intact(
+    database: &Database,
+    (file, number): (&File, u64),
+    key: &[u8],
+    offset: u64,
+    bytes: u64,
+) -> bool {
     let before = RECORD_HEADER_BYTES + key.len();
     let mut record = vec![0; before + bytes as usize];
-    let start = offset.checked_sub(before as u64);
-    if start.is_none_or(|start| file.read_exact_at(&mut record, start).is_err()) {
+    let Some(start) = offset.checked_sub(before as u64) else { return false };
+    if file.read_exact_at(&mut record, start).is_err() {
         return false;
     }
 
-    let (head, body) = record.split_at(RECORD_HEADER_BYTES);
-    head[24..28] == masked_crc32c(&head[..24]) && head[28..] == masked_crc32c(body)
+    let (head, body) =
+        record.split_first_chunk::<RECORD_HEADER_BYTES>().expect("the record has a header");
+    head[24..28] == masked_crc32c(&head[..24])
+        && head[28..] == masked_crc32c(body)
+        && database.files().accepts_blob_tag(number, start, head)
 }
 
 fn has_footer(path: &Path) -> io::Result<bool> {

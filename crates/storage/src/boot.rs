@@ -19,7 +19,7 @@ use super::database::Database;
 use super::engine::CheckedLogs;
 use super::error::StorageError;
 use super::keys::{self, Family, KeyRange, MetaKey};
-use super::read_point::scan_options;
+use super::log;
 use super::snapshot::{self, Header};
 use super::synced;
 
@@ -189,6 +189,7 @@ fn read_meta(database: &Database) -> Result<Meta, StorageError> {
             MetaKey::Identity
             | MetaKey::SnapshotId
             | MetaKey::AcceptedView
+            | MetaKey::FirstTaggedBlob
             | MetaKey::FileAges(_) => {}
             MetaKey::Cluster => meta.cluster = Some(Arc::new(codec::decode(&key, &value)?)),
             MetaKey::ClusterChange(_) => {
@@ -230,32 +231,28 @@ fn read_tail(
     }
 
     let first = progress.applied.index.next();
-    let range = keys::log_range(group, first, LogIndex(u64::MAX));
-    let mut iterator =
-        database.inner.db.raw_iterator_cf_opt(database.family(Family::Log), scan_options(range));
-    iterator.seek_to_first();
-
     let mut tail: Vec<Entry> = Vec::new();
     let mut expected = first;
     let mut term = progress.applied.term.get();
-    while let Some((key, value)) = iterator.item() {
-        let index = parse_index(key)?;
-        let entry = codec::decode_entry(group, index, value)?;
+    let bypassed = log::visit_from(database.files(), group, first, |entry| {
+        let index = LogIndex(entry.get_index());
         if index != expected || entry.get_term() < term {
             let what = format!(
                 "the log continues with index {index}, term {} after index {}, term {term}",
                 entry.get_term(),
                 expected.get() - 1,
             );
-            return Err(StorageError::contradiction(Family::Log, key, what));
+            return Err(StorageError::contradiction(Family::Log, &keys::log(group, index), what));
         }
 
         term = entry.get_term();
         expected = index.next();
         tail.push(entry);
-        iterator.next();
+        Ok(())
+    })?;
+    if let Some(error) = bypassed {
+        database.record_damage(error.as_ref());
     }
-    iterator.status().map_err(StorageError::engine("reading the log"))?;
 
     if expected <= progress.commit {
         let what = format!("the log ends before the committed index {}", progress.commit);

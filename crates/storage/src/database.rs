@@ -176,6 +176,7 @@ impl Database {
             path: path.to_owned(),
             source,
         })?;
+        database.enable_blob_tags().map_err(bad_value)?;
         if logs.was_current_restored {
             database.report_finding("the damaged file db/CURRENT was restored".to_owned());
         }

@@ -14,7 +14,7 @@ use super::internals::FileName;
 use super::options::{self, StorageSettings};
 use super::trash::Trash;
 use super::wal::{self, WalDamage, WalError};
-use super::{manifest, outdated, readahead, snapshot, synced};
+use super::{blob_tags, log, manifest, outdated, readahead, snapshot, synced};
 
 /// What the checks of the WAL and the manifest have shown.
 #[derive(Debug, Default)]
@@ -77,7 +77,7 @@ pub(super) struct Opener<'a> {
 }
 
 impl Opener<'_> {
-    /// Opens RocksDB. A data file that prevents that is added to `damage`, and fails only its own reads.
+    /// Opens RocksDB. A data or log file that prevents that is added to `damage`, and fails only its own reads.
     /// That needs a verified manifest, because an outdated one also names missing files.
     pub fn open(&self, damage: &DamageState, logs: &CheckedLogs) -> Result<DB, OpenError> {
         self.roll_back_ingestion()?;
@@ -129,6 +129,8 @@ impl Opener<'_> {
             // By default, the page cache has about as much memory as the block cache.
             readahead::install(&mut options, settings.block_cache_bytes);
             let level = directory.level();
+            blob_tags::install(&mut options, level);
+            log::tables::survive_unreadable_inputs(&mut options);
             let families =
                 options::families_with_damage(settings, auto_compactions, level, tolerated)?;
             DB::open_cf_descriptors(&options, directory.store(), families)

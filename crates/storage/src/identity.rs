@@ -135,6 +135,8 @@ impl Database {
         let raised = self.inner.directory.raise_level(to);
         if raised.map_err(|source| StorageError::Mark { source })? {
             self.restore_small_files();
+            self.enable_log_table_ends();
+            self.enable_blob_tags()?;
         }
         Ok(())
     }

@@ -245,6 +245,18 @@ extern "C" char* ringkv_verify_table(rocksdb_t* db, rocksdb_column_family_handle
   return ErrorOf(status);
 }
 
+extern "C" char* ringkv_table_property(rocksdb_t* db, rocksdb_column_family_handle_t* family, uint64_t number,
+                                       ringkv_bytes_t name, void* state, void (*found)(void*, ringkv_bytes_t)) {
+  UncachedTable table;
+  const Status status = table.Open(db, family, number);
+  if (!status.ok()) return ErrorOf(status);
+
+  const auto all = table->GetTableProperties();
+  const auto property = all->user_collected_properties.find(std::string(name.data, name.size));
+  if (property != all->user_collected_properties.end()) found(state, Bytes(property->second));
+  return nullptr;
+}
+
 extern "C" char* ringkv_visit_table(rocksdb_t* db, rocksdb_column_family_handle_t* family, uint64_t number,
                                     ringkv_bytes_t from, void* state, VisitKeys visit) {
   UncachedTable table;
@@ -321,6 +333,10 @@ extern "C" uint64_t ringkv_newest_file(rocksdb_t* db, rocksdb_column_family_hand
     for (const FileMetaData* file : files->LevelFiles(level)) newest = std::max(newest, file->fd.GetNumber());
   }
   return newest;
+}
+
+extern "C" uint64_t ringkv_next_file_number(rocksdb_t* db) {
+  return Impl(db)->GetVersionSet()->current_next_file_number();
 }
 
 extern "C" char* ringkv_visit_first_key(const char* path, void* state, VisitKeys visit) {

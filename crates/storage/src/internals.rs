@@ -152,6 +152,14 @@ unsafe extern "C" {
         visit: unsafe extern "C" fn(*mut c_void, *const RawFile),
     );
     fn ringkv_verify_table(db: Store, family: FamilyHandle, number: u64) -> *mut c_char;
+    fn ringkv_table_property(
+        db: Store,
+        family: FamilyHandle,
+        number: u64,
+        name: RawBytes,
+        state: *mut c_void,
+        found: unsafe extern "C" fn(*mut c_void, RawBytes),
+    ) -> *mut c_char;
     fn ringkv_visit_table(
         db: Store,
         family: FamilyHandle,
@@ -176,6 +184,7 @@ unsafe extern "C" {
         found: unsafe extern "C" fn(*mut c_void, RawBytes),
     ) -> *mut c_char;
     fn ringkv_newest_file(db: Store, family: FamilyHandle) -> u64;
+    fn ringkv_next_file_number(db: Store) -> u64;
     fn ringkv_visit_first_key(
         path: *const c_char,
         state: *mut c_void,
@@ -266,6 +275,22 @@ impl Files<'_> {
         unsafe { result(ringkv_visit_table(self.raw(), family, number, from, state, visit_item)) }
     }
 
+    /// Reads a property of a table file from the disk.
+    pub fn table_property(
+        &self,
+        table: &LiveFile,
+        name: &str,
+    ) -> Result<Option<Bytes>, EngineError> {
+        let family = self.family(table.family).inner();
+        let number = table.name.number();
+        let name = RawBytes { data: name.as_ptr(), size: name.len() };
+        let mut value = None::<Bytes>;
+        let state = (&raw mut value).cast();
+        // SAFETY: the store and its column family are open. The name and the state outlive the call.
+        unsafe { result(ringkv_table_property(self.raw(), family, number, name, state, set)) }?;
+        Ok(value)
+    }
+
     /// Visits the keys in the memtables of `data`, starting at `from`.
     pub fn visit_memtables(
         &self,
@@ -286,12 +311,6 @@ impl Files<'_> {
         key: &[u8],
         sequence: u64,
     ) -> Result<Option<Bytes>, EngineError> {
-        unsafe extern "C" fn set(state: *mut c_void, value: RawBytes) {
-            // SAFETY: `state` is the option that is passed below, and the value is valid during this
-            // call.
-            unsafe { *state.cast::<Option<Bytes>>() = Some(Bytes::copy_from_slice(value.get())) }
-        }
-
         let family = self.family(Family::Data).inner();
         let key = RawBytes { data: key.as_ptr(), size: key.len() };
         let mut value = None::<Bytes>;
@@ -307,7 +326,7 @@ impl Files<'_> {
         self.0.cf_handle(family.name()).expect("opened with every column family")
     }
 
-    fn raw(&self) -> Store {
+    pub fn raw(&self) -> Store {
         // SAFETY: the callers use the pointer only while the store is borrowed.
         unsafe { self.0.as_raw_ptr() }
     }
@@ -335,6 +354,12 @@ impl Database {
         unsafe { ringkv_newest_file(self.raw(), self.family(Family::Data).inner()) }
     }
 
+    /// Returns a number that no file has yet, and that no later file is below.
+    pub(crate) fn next_file_number(&self) -> u64 {
+        // SAFETY: the store is open.
+        unsafe { ringkv_next_file_number(self.raw()) }
+    }
+
     /// Durably removes one table file of any level, without reading it. Older versions of its keys
     /// become visible, also at existing read points.
     pub(crate) fn remove_table(&self, table: &LiveFile) -> Result<(), EngineError> {
@@ -359,6 +384,11 @@ impl Database {
     }
 }
 
+unsafe extern "C" fn set(state: *mut c_void, value: RawBytes) {
+    // SAFETY: `state` is an `Option<Bytes>`, and the value is valid during this call.
+    unsafe { *state.cast::<Option<Bytes>>() = Some(Bytes::copy_from_slice(value.get())) }
+}
+
 unsafe extern "C" fn visit_item(
     state: *mut c_void,
     kind: u8,
@@ -378,7 +408,7 @@ unsafe extern "C" fn visit_item(
 
 /// # Safety
 /// `error` must be null, or a string from `malloc` that the caller owns.
-unsafe fn result(error: *mut c_char) -> Result<(), EngineError> {
+pub(crate) unsafe fn result(error: *mut c_char) -> Result<(), EngineError> {
     if error.is_null() {
         return Ok(());
     }

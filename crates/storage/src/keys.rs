@@ -57,6 +57,8 @@ pub const SNAPSHOT_ID: &[u8] = b"n";
 pub const CLUSTER: &[u8] = b"c";
 /// `meta`: the initial view, stored when the node accepted the cluster.
 pub const ACCEPTED_VIEW: &[u8] = b"a";
+/// `meta`: the file number from which all blob files have tags.
+pub const FIRST_TAGGED_BLOB: &[u8] = b"b";
 /// `meta`: the last verified view.
 pub const VIEW: &[u8] = b"v";
 /// `meta`: how long the node must not vote after a restart.
@@ -256,6 +258,8 @@ pub enum MetaKey {
     ClusterChange(Revision),
     /// The initial view, stored when the node accepted the cluster.
     AcceptedView,
+    /// The file number from which all blob files have tags.
+    FirstTaggedBlob,
     /// The last verified view.
     View,
     /// How long the node must not vote after a restart.
@@ -293,6 +297,7 @@ pub fn parse_meta(bytes: &[u8]) -> Option<MetaKey> {
         (_, 0) if bytes == SNAPSHOT_ID => Some(MetaKey::SnapshotId),
         (_, 0) if bytes == CLUSTER => Some(MetaKey::Cluster),
         (_, 0) if bytes == ACCEPTED_VIEW => Some(MetaKey::AcceptedView),
+        (_, 0) if bytes == FIRST_TAGGED_BLOB => Some(MetaKey::FirstTaggedBlob),
         (_, 0) if bytes == VIEW => Some(MetaKey::View),
         (_, 0) if bytes == ELECTION_TIMEOUT => Some(MetaKey::ElectionTimeout),
         (_, 0) if bytes == TIME => Some(MetaKey::Time),

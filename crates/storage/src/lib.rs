@@ -12,6 +12,7 @@
 //! This crate only serializes Raft entries. It does not interpret them, and makes no safety
 //! decisions.
 
+mod blob_tags;
 mod blobs;
 mod boot;
 mod census;
@@ -62,7 +63,7 @@ mod warm;
 pub use census::{CountedReplica, ReplicaSize};
 pub use checksum::slow_checksum_cause;
 pub use compaction::{CompactionProgress, Compactor, LogCompactor};
-pub use damage::ReadRowsError;
+pub use damage::{DamagedLog, ReadRowsError};
 pub use data::CacheLookup;
 pub use database::Database;
 pub use error::chain;

@@ -1,13 +1,14 @@
 //! Reassigns a cloned data directory to a new cluster.
 
 use kvcore::cluster::{ClusterCommand, ClusterState, Registration};
-use kvcore::storage::Boot;
+use kvcore::storage::{Boot, BootReplica};
 use kvcore::{ClusterId, GroupId, LogIndex, codec};
-use raft::eraftpb::EntryType;
+use raft::eraftpb::{Entry, EntryType};
 
 use super::codec as stored;
+use super::damage::is_damage;
 use super::database::Database;
-use super::error::StorageError;
+use super::error::{StorageError, chain};
 use super::identity::Identity;
 use super::keys::{self, Family};
 use super::options;
@@ -45,15 +46,14 @@ impl Database {
         let changes = keys::cluster_changes();
         batch.delete_range_cf(meta, changes.from, changes.to);
 
-        let point = self.read_point();
-        let mut entries = point.scan(Family::Log, keys::log_of(GroupId::CLUSTER));
+        let replica = boot.replicas.iter().find(|replica| replica.group == GroupId::CLUSTER);
+        let entries = replica.map(|replica| self.readable_log(replica, &mut batch));
         let mut bytes = Vec::new();
-        while let Some((key, value)) = entries.item() {
-            let index: LogIndex = super::boot::parse_index(key)?;
-            let mut entry = stored::decode_entry(GroupId::CLUSTER, index, value)?;
+        for mut entry in entries.transpose()?.unwrap_or_default() {
+            let key = keys::log(GroupId::CLUSTER, LogIndex(entry.get_index()));
             if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
                 let mut commands: Vec<ClusterCommand> = codec::decode(&entry.data)
-                    .map_err(|error| StorageError::value(Family::Log, key, error))?;
+                    .map_err(|error| StorageError::value(Family::Log, &key, error))?;
                 for command in &mut commands {
                     if let ClusterCommand::Register(registration) = command {
                         reset(registration);
@@ -63,12 +63,38 @@ impl Database {
                 stored::encode_entry_into(&mut bytes, &entry);
                 batch.put_cf(log, key, &bytes);
             }
-            entries.next();
         }
-        entries.status().map_err(StorageError::engine("reading the log"))?;
         let written = self.inner.db.write_opt(batch, &options::write_durably());
         written.map_err(StorageError::engine("changing the cluster ID"))?;
         self.sync_and_mark();
         Ok(())
+    }
+
+    /// Returns a replica's entries. If the applied ones are damaged, `batch` truncates them instead.
+    fn readable_log(
+        &self,
+        replica: &BootReplica,
+        batch: &mut rocksdb::WriteBatch,
+    ) -> Result<Vec<Entry>, StorageError> {
+        let BootReplica { group, record, progress, tail, .. } = replica;
+        let first = record.truncated.index.next();
+        let unapplied = progress.applied.index.next();
+
+        let mut entries = match self.fetch_entries(*group, first, unapplied, u64::MAX) {
+            Ok(applied) => applied,
+            Err(error) if is_damage(&chain(&error)) => {
+                let mut record = record.clone();
+                record.discard_log_through(progress.applied);
+                let meta = self.family(Family::Meta);
+                batch.put_cf(meta, keys::replica(*group), codec::encode(&record));
+
+                let range = keys::log_range(*group, first, unapplied);
+                batch.delete_range_cf(self.family(Family::Log), range.from, range.to);
+                Vec::new()
+            }
+            Err(error) => return Err(error),
+        };
+        entries.extend_from_slice(tail);
+        Ok(entries)
     }
 }

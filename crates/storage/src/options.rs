@@ -17,6 +17,7 @@ use rocksdb::{
 
 use super::compaction::tombstones;
 use super::keys::{self, Family};
+use super::log::tables;
 use super::{internals, memtable};
 
 /// The store's configurable settings.
@@ -167,7 +168,7 @@ pub(super) fn families(
     families_with_damage(settings, auto_compactions, level, &[])
 }
 
-/// Like [`families`]. The `damaged` table files of `data` need not be readable at all.
+/// Like [`families`]. The `damaged` table files of `data` and `log` need not be readable at all.
 pub(super) fn families_with_damage(
     settings: &StorageSettings,
     auto_compactions: bool,
@@ -181,11 +182,11 @@ pub(super) fn families_with_damage(
         .map(|family| {
             let mut options = match family {
                 Family::Data => data(&cache, memtables, level)?,
-                Family::Log => log(&cache, memtables),
+                Family::Log => log(&cache, memtables, level),
                 Family::Meta => meta(&cache, memtables),
             };
             options.set_disable_auto_compactions(!auto_compactions);
-            if family == Family::Data && !damaged.is_empty() {
+            if family != Family::Meta && !damaged.is_empty() {
                 internals::tolerate_tables(&mut options, damaged);
             }
             Ok(ColumnFamilyDescriptor::new(family.name(), options))
@@ -242,8 +243,9 @@ fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options
     Ok(options)
 }
 
-fn log(cache: &Cache, memtables: MemtableShare) -> Options {
+fn log(cache: &Cache, memtables: MemtableShare, level: Level) -> Options {
     let mut options = common(&table(Some(cache), false));
+    tables::collect_last_keys(&mut options, level);
     // Entries are short-lived: with a large memtable, most are truncated before they are flushed.
     // It must be a single memtable. With `min_write_buffer_number_to_merge` above 1, RocksDB drops
     // a flush that is requested while another is starting, and the requester blocks until more

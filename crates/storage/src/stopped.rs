@@ -39,7 +39,7 @@ use super::internals::{Files, TableItem};
 use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange, LOG_KEY_BYTES, MetaKey};
 use super::read_point::scan_options;
 use super::wal::{self, Position, WalError};
-use super::{codec, outdated, synced};
+use super::{codec, log, outdated, synced};
 
 type Replicas = BTreeMap<PartitionId, (ReplicaRecord, Progress)>;
 
@@ -146,6 +146,7 @@ impl StoppedStore {
         let has_unknown_losses = !losses.is_empty();
         let (db, shadow, salvage) = replay(path, shadow, &mut losses)?;
         let (cluster, replicas) = read_meta(&db, path)?;
+        Files(&db).require_blob_tags().map_err(|it| OpenError::from_storage_error(path, it))?;
         Ok(Self {
             db,
             _shadow: shadow,
@@ -197,12 +198,11 @@ impl StoppedStore {
             }
         }
 
-        let mut rows = scan_range(&self.db, Family::Log, range);
-        while let Some((key, value)) = rows.item() {
-            visit(decode(key, value)?);
-            rows.next();
-        }
-        rows.status().map_err(StorageError::engine("reading the log"))
+        let visited = log::visit_from(Files(&self.db), group, index.next(), |entry| {
+            visit(entry);
+            Ok(())
+        });
+        visited.map(drop)
     }
 
     /// Visits the rows of a partition that were written after damage in the WAL.

@@ -193,8 +193,8 @@ async fn a_disk_that_keeps_failing_gets_no_fourth_store() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_running_node_replaces_itself_when_a_scrub_finds_its_raft_log_damaged()
--> anyhow::Result<()> {
+async fn a_running_node_replaces_itself_when_a_scrub_finds_its_votes_damaged() -> anyhow::Result<()>
+{
     let cluster = start(&["--rejoin"], 4).await?;
     let ledger = Ledger::default();
     fill(&cluster, &ledger, "key").await?;
@@ -203,7 +203,7 @@ async fn a_running_node_replaces_itself_when_a_scrub_finds_its_raft_log_damaged(
     stop(&cluster, 2).await?;
     cluster.restart(2).await?;
 
-    flip(&table_of(&cluster, 2, "log")?, 30)?;
+    flip(&table_of(&cluster, 2, "meta")?, 30)?;
     run_on(&[cluster.node(0)], "scrub").await?;
     wait_for("the store to be set aside", READY_DEADLINE, async || {
         // The node exits if a compaction meets the damage first.

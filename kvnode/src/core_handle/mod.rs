@@ -363,6 +363,7 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::Cluster { reply, .. }
         | Event::RecoverGroup0 { reply, .. }
         | Event::TransferLeadership { reply, .. } => Some(reply),
+        Event::LogUnreadable { reply, .. } => reply,
         Event::Peer { .. }
         | Event::DelayWrites { .. }
         | Event::RenewLease { .. }

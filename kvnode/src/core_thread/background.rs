@@ -9,7 +9,7 @@
 //! - `verify`: digests that other moves are waiting for.
 //! - `scrub`: deferred digests, and the verification of their partitions' files.
 //! - `compactor` and `log-compactor`: the compactions of data and of Raft logs that RocksDB does
-//!   not start automatically.
+//!   not start automatically, and the removal of their damaged files.
 //!
 //! The pacer throttles the long jobs.
 //!
@@ -28,9 +28,10 @@ use kvcore::snapshot::BuiltSnapshot;
 use kvcore::{Event, Generation, GroupId, LogIndex, SnapshotId};
 use placement::{NodeId, PartitionBits, PartitionId};
 use storage::snapshot::{BuildError, Snapshots};
-use storage::{Compactor, Database, DiskGuard, LogCompactor, ReadPoint, chain, store_failed};
+use storage::{Compactor, Database, DiskGuard, LogCompactor, ReadPoint, chain};
 
 use super::digests::{Priority, WantedDigests};
+use super::log_repair::LogRepair;
 use crate::core_handle::CoreHandle;
 use crate::observability::log_once::LogOnce;
 use crate::runtime::fatal::AbortOnPanic;
@@ -262,7 +263,11 @@ impl WorkerContext {
 
     fn compact_logs(&self, jobs: &Receiver<Job>) {
         let mut compactor = LogCompactor::new(self.database.clone(), Arc::clone(&self.disk));
-        self.poll(jobs, || compactor.step(Instant::now()));
+        let mut repair = LogRepair::default();
+        self.poll(jobs, || {
+            compactor.step(Instant::now());
+            repair.step(&self.database, &self.core);
+        });
     }
 
     /// Calls `step` periodically until the queue is closed.
@@ -283,12 +288,12 @@ impl WorkerContext {
     fn execute(&self, job: Job) {
         match job {
             Job::FetchEntries { group, low, high, bytes_max } => {
-                match self.database.fetch_entries(group, low, high, bytes_max) {
-                    Ok(entries) => {
-                        self.core.deliver_blocking(Event::EntriesFetched { group, low, entries })
-                    }
-                    Err(error) => store_failed(&error),
-                }
+                let fetched = self.database.fetch_entries(group, low, high, bytes_max);
+                let entries = fetched.unwrap_or_else(|error| {
+                    self.log_unreadable(group, low, &chain(&error));
+                    Vec::new()
+                });
+                self.core.deliver_blocking(Event::EntriesFetched { group, low, entries });
             }
             Job::FindExpired { group, generation, times_ms, rows_max } => {
                 self.find_expired(group, generation, times_ms, rows_max);
@@ -314,6 +319,14 @@ impl WorkerContext {
                 }
             }
         }
+    }
+
+    /// Has the entry that a follower needs truncated, so that the follower receives a snapshot.
+    fn log_unreadable(&self, group: GroupId, through: LogIndex, reason: &str) {
+        let partition = group.label();
+        tracing::warn!(%partition, "sending a snapshot instead of unreadable log entries: {reason}");
+        self.database.record_damage(reason);
+        self.core.deliver_blocking(Event::LogUnreadable { group, through, reply: None });
     }
 
     fn find_expired(

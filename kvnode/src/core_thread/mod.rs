@@ -7,6 +7,7 @@ mod background;
 mod digests;
 mod effects;
 mod load;
+mod log_repair;
 mod prefetch;
 mod replies;
 mod runner;

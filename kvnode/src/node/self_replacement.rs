@@ -86,8 +86,8 @@ impl Node {
         }
     }
 
-    /// Waits until this running node should stop and replace itself, because a file with its Raft logs
-    /// or votes is damaged.
+    /// Waits until this running node should stop and replace itself, because a file with its Raft votes
+    /// is damaged.
     pub async fn needs_new_store(&self, config: &NodeConfig) {
         let mut backoff = BACKOFF;
         loop {

@@ -462,6 +462,25 @@ impl RaftGroup {
         }
     }
 
+    /// Writes the log again from memory, without the entries up to `unreadable` that are only on disk.
+    pub fn rewrite_log<R>(&mut self, unreadable: LogIndex, turn: &mut Turn<'_, R>) {
+        self.raw.mut_store().discard_unreadable(unreadable);
+        self.record_dirty = true;
+        self.progress_dirty = true;
+
+        // Earlier deletions may be unreadable too.
+        let group = self.group;
+        let first = self.log().record.truncated.index.next();
+        let after_last = self.log().last().next();
+        turn.write(WriteOp::DropEntries { group, from: LogIndex(0), to: first });
+        turn.write(WriteOp::DropEntries { group, from: after_last, to: LogIndex(u64::MAX) });
+
+        let entries = self.log().entries_in_memory();
+        if !entries.is_empty() {
+            turn.write(WriteOp::Append { group, entries });
+        }
+    }
+
     pub fn sweep_generation<R>(&self, generation: Generation, turn: &mut Turn<'_, R>) {
         if let Some(partition) = self.group.partition() {
             turn.effects.push(Effect::SweepGeneration { partition, generation });

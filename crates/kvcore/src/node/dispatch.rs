@@ -63,6 +63,10 @@ impl<R> Parts<R> {
             Event::EntriesFetched { group, low, entries } => {
                 self.host(group).entries_fetched(group, low, entries, turn);
             }
+            Event::LogUnreadable { group, through, reply } => {
+                let outcome = self.host(group).log_unreadable(group, through, turn);
+                turn.reply_all(reply, &outcome);
+            }
             Event::Prefetched { ticket, rows } => {
                 if let Some(replica) = self.touch(GroupId::of_partition(ticket.partition)) {
                     replica.machine.prefetched(ticket, rows);

@@ -39,6 +39,7 @@ impl Shards {
             | Event::RenewLease { partition } => self.of(GroupId::of_partition(partition)),
             Event::Prefetched { ticket, .. } => self.of(GroupId::of_partition(ticket.partition)),
             Event::EntriesFetched { group, .. }
+            | Event::LogUnreadable { group, .. }
             | Event::SnapshotBuilt { group, .. }
             | Event::SnapshotChunkSent { group, .. }
             | Event::SnapshotChunkReceived { group, .. }

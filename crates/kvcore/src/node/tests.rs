@@ -12,6 +12,7 @@ mod prefetch;
 mod reads;
 mod rival_leaders;
 mod truncation;
+mod unreadable_log;
 mod work_limit;
 
 use std::sync::Arc;

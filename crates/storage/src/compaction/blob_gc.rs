@@ -110,7 +110,7 @@ fn check_files(database: &Database, files: &[BlobFile]) -> Result<(), Obstacle> 
         if database.is_stopping() {
             return Err(Obstacle::Stopping);
         }
-        if blobs::unreadable_ranges(&database.path_of(&file), file.bytes).is_empty() {
+        if is_intact(database, &file) {
             continue;
         }
 
@@ -125,6 +125,17 @@ fn check_files(database: &Database, files: &[BlobFile]) -> Result<(), Obstacle> 
         }
     }
     Ok(())
+}
+
+/// Without tags, only the checksum of the whole file shows a stale value, which would get a valid tag
+/// when it is relocated.
+fn is_intact(database: &Database, file: &LiveFile) -> bool {
+    let needs_checksum =
+        file.checksum.is_some() && !database.files().has_blob_tags(file.name.number());
+    match needs_checksum {
+        true => matches!(database.find_fault(file), Ok(None)),
+        false => blobs::unreadable_ranges(database, file).is_empty(),
+    }
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ impl Database {
         file: &LiveFile,
     ) -> Result<BTreeSet<GenerationId>, EngineError> {
         let path = self.path_of(file);
-        let suspect = blobs::unreadable_ranges(&path, file.bytes);
+        let suspect = blobs::unreadable_ranges(self, file);
         let mut dependents = BTreeSet::new();
         if suspect.is_empty() {
             // Only the checksum of the whole file is wrong, so any value may be.
@@ -51,7 +51,13 @@ impl Database {
                 && let Some((number, offset)) = version.blob_location()
                 && number == file.name.number()
                 && !readable.is_some_and(|file| {
-                    blobs::is_value_intact(file, version.key, offset, version.blob_bytes)
+                    blobs::is_value_intact(
+                        self,
+                        (file, number),
+                        version.key,
+                        offset,
+                        version.blob_bytes,
+                    )
                 })
                 && let Some((partition, generation, _)) = keys::parse_data(version.key)
             {

@@ -7,6 +7,7 @@
 mod ages;
 mod blob;
 mod list;
+mod log;
 mod readable;
 mod removal;
 mod rewrite;
@@ -29,6 +30,7 @@ use crate::read_point::Mark;
 
 pub(crate) use ages::Ages;
 pub(crate) use list::{damaged_file_in, is_damage, persist_for_next_start};
+pub use log::DamagedLog;
 pub use readable::ReadRowsError;
 pub(crate) use rewrite::PendingRewrites;
 pub(crate) use row_reader::RowReader;
@@ -71,7 +73,9 @@ enum Stage {
     Needed { reported: BTreeSet<GenerationId> },
     /// Only read points from before this mark still need the file.
     Unused(Mark),
-    /// The file has Raft logs or votes, which no other node can supply. It is read again and again,
+    /// The file has Raft logs, and waits for [`log`] to remove it.
+    Log,
+    /// The file has votes, which no other node can supply. It is read again and again,
     /// because a read error can pass. Only the second such error confirms the damage.
     Irreplaceable { is_confirmed: bool, read_at: Instant },
 }
@@ -125,7 +129,7 @@ impl Database {
         self.inner.damage.files.lock().keys().map(FileName::to_string).collect()
     }
 
-    /// Returns a damaged file with Raft logs or votes. Only replacing the node repairs that.
+    /// Returns a damaged file with votes. Only replacing the node repairs that.
     #[must_use]
     pub fn irreplaceable_file(&self) -> Option<String> {
         let files = self.inner.damage.files.lock();

@@ -94,7 +94,7 @@ impl Database {
             Stage::Irreplaceable { read_at, .. } if read_at.elapsed() >= REREAD_INTERVAL => {
                 Ok(self.find_fault(file)?.map(|_| irreplaceable(true)))
             }
-            Stage::Unused(_) | Stage::Irreplaceable { .. } => {
+            Stage::Unused(_) | Stage::Log | Stage::Irreplaceable { .. } => {
                 Ok(Some(DamagedFile { dependents, stage }))
             }
         }
@@ -110,6 +110,9 @@ impl Database {
         let fault = self.find_fault(file)?;
         let cause = fault.as_ref().map_or("a read has failed".to_owned(), ToString::to_string);
         self.report_finding(format!("the file {} is damaged: {cause}", file.name));
+        if file.family == Family::Log {
+            return Ok(fault.map(|_| DamagedFile { dependents: None, stage: Stage::Log }));
+        }
         if file.family != Family::Data {
             return Ok(fault.map(|_| irreplaceable(!cause.contains("Input/output error"))));
         }

@@ -114,7 +114,7 @@ impl Database {
                 Err(error) => return Err(error),
             },
             FileName::Blob(_) => {
-                let ranges = blobs::unreadable_ranges(&path, file.bytes);
+                let ranges = blobs::unreadable_ranges(self, file);
                 ranges.first().map(|_| "a value is unreadable".to_owned())
             }
         };

@@ -339,7 +339,7 @@ impl<'a> Salvager<'a> {
 
         // Until a generation applies its first entry, it has only ingested rows, which are not in
         // the WAL. So no earlier hole affects it.
-        if trace.records.last().is_some_and(|record| record.truncated == progress.applied) {
+        if trace.records.last().is_some_and(|record| record.is_at_snapshot(progress.applied)) {
             trace.take_base(RowsState::AtBase);
         }
     }

@@ -18,7 +18,7 @@ use crate::error::{Damage, OpenError};
 use crate::identity::STORE;
 use crate::options::{self, StorageSettings};
 use crate::wal::{self, WalError};
-use crate::{manifest, synced};
+use crate::{blob_tags, manifest, synced};
 
 /// The name prefix of the shadow directory.
 const SHADOW_PREFIX: &str = "ringkv-store-";
@@ -125,6 +125,7 @@ impl Shadow {
             options.set_track_and_verify_wals_in_manifest(false);
             options.set_paranoid_checks(false);
         }
+        blob_tags::install(&mut options, Level::INITIAL);
         let families = options::families(&settings, false, Level::INITIAL)?;
         DB::open_cf_descriptors(&options, self.path(), families)
     }

@@ -259,12 +259,11 @@ fn a_scrub_finds_damage_that_the_cache_hides() {
 }
 
 #[test]
-fn a_scrub_finds_a_stale_value_whose_own_checksum_is_right() {
+fn a_scrub_finds_a_stale_value_in_a_file_without_tags() {
     /// The file's header, and the first record.
     const FIRST_BYTES: usize = 30 + 32 + 16 + LARGE + 22;
 
-    let mut fixture = Fixture::at_newest_level();
-    fixture.database.enable_blobs_if_supported();
+    let mut fixture = super::stale_values::store_at(kvcore::Level::DISK_REPAIR);
     let mut files = Vec::new();
     for version in [1, 2] {
         fixture.put(1, b"key1", record(version, &varied_bytes(2 * version, LARGE)));

@@ -197,6 +197,22 @@ impl GroupLog {
         Some((from, through.next()))
     }
 
+    /// Truncates the entries up to `through` that are only on disk. All of them are applied.
+    pub fn discard_unreadable(&mut self, through: LogIndex) {
+        let through = through.min(LogIndex(self.first_in_tail().get() - 1));
+        if through <= self.record.truncated.index {
+            return;
+        }
+
+        let term = self.term_of(through).expect("the log holds its applied entries");
+        self.progress.log_bytes = self.bytes_after(through);
+        self.record.discard_log_through(LogPosition { index: through, term });
+    }
+
+    pub fn entries_in_memory(&self) -> Vec<Entry> {
+        self.tail.iter().cloned().collect()
+    }
+
     /// Replaces the whole log with a snapshot at `position`. Returns the half-open range of removed
     /// indexes.
     pub fn restore(&mut self, position: LogPosition) -> (LogIndex, LogIndex) {

@@ -12,6 +12,7 @@ mod peers;
 mod reconcile;
 mod sleep;
 mod table;
+mod unreadable_log;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
