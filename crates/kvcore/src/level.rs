@@ -250,6 +250,10 @@ impl Level {
     pub const VERDICTS: Self = Self(19);
     /// A replica records that it needs a snapshot, and a discard waits until all others have done so.
     pub const DURABLE_DISTRUST: Self = Self(19);
+    /// Each record in a blob file has a tag of its place, which tells it from a stale record.
+    pub const BLOB_TAGS: Self = Self(19);
+    /// Each table file of the Raft logs names the last entry of each group.
+    pub const LOG_TABLE_ENDS: Self = Self(19);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::VERDICTS;

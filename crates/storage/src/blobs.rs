@@ -14,15 +14,16 @@ use kvcore::Level;
 
 use super::damage::unless_damaged;
 use super::database::Database;
+use super::internals::LiveFile;
 use super::keys::{self, Family, KeyRange};
 use super::wal::masked_crc32c;
 
 /// Layout of a blob file (`blob_log_format.h`): a header, records, a footer. A record starts with
-/// the lengths of its key and its value (8 bytes each), an expiry (8), a checksum of these (4) and
+/// the lengths of its key and its value (8 bytes each), a [tag](super::blob_tags) (8), a checksum of these (4) and
 /// a checksum of key and value (4).
 const FILE_HEADER_BYTES: usize = 30;
 const FILE_FOOTER_BYTES: usize = 32;
-const RECORD_HEADER_BYTES: usize = 32;
+pub(super) const RECORD_HEADER_BYTES: usize = 32;
 const MAGIC: [u8; 4] = 2_395_959_u32.to_le_bytes();
 
 /// Whether blob files are enabled, and their cached sizes.
@@ -143,13 +144,13 @@ impl Database {
     }
 }
 
-/// Returns the key ranges in which a blob file of `bytes` bytes may have unreadable values. Its records
+/// Returns the key ranges in which a blob file may have unreadable or stale values. Its records
 /// are in key order, so the intact ones bound each range. Fails if the file is unchecked.
-pub(super) fn unreadable_ranges(path: &Path, bytes: u64) -> io::Result<Vec<KeyRange>> {
+pub(super) fn unreadable_ranges(database: &Database, blob: &LiveFile) -> io::Result<Vec<KeyRange>> {
     let mut ranges = Vec::new();
     let mut suspect = keys::everything();
     let mut is_after_damage = false;
-    let visited = visit_records(path, bytes, |key| {
+    let visited = visit_records(database, blob, |key| {
         let Some(key) = key else {
             is_after_damage = true;
             return;
@@ -170,10 +171,15 @@ pub(super) fn unreadable_ranges(path: &Path, bytes: u64) -> io::Result<Vec<KeyRa
 }
 
 /// Visits each record's key, or `None` for a corrupt record. Fails if it cannot find the next record.
-fn visit_records(path: &Path, bytes: u64, mut visit: impl FnMut(Option<&[u8]>)) -> io::Result<()> {
+fn visit_records(
+    database: &Database,
+    blob: &LiveFile,
+    mut visit: impl FnMut(Option<&[u8]>),
+) -> io::Result<()> {
     let frame = (FILE_HEADER_BYTES + FILE_FOOTER_BYTES) as u64;
-    let mut left = bytes.checked_sub(frame).ok_or(io::ErrorKind::InvalidData)?;
-    let mut file = BufReader::with_capacity(64 << 10, open_framed(path, bytes)?);
+    let mut left = blob.bytes.checked_sub(frame).ok_or(io::ErrorKind::InvalidData)?;
+    let mut file =
+        BufReader::with_capacity(64 << 10, open_framed(&database.path_of(blob), blob.bytes)?);
 
     let mut record = Vec::new();
     while left > 0 {
@@ -189,7 +195,9 @@ fn visit_records(path: &Path, bytes: u64, mut visit: impl FnMut(Option<&[u8]>)) 
 
         record.resize(bytes as usize, 0);
         file.read_exact(&mut record)?;
-        let is_intact = head[28..] == masked_crc32c(&record);
+        let offset = blob.bytes - FILE_FOOTER_BYTES as u64 - left;
+        let is_intact = head[28..] == masked_crc32c(&record)
+            && database.files().accepts_blob_tag(blob.name.number(), offset, &head);
         visit(is_intact.then(|| &record[..key_bytes as usize]));
         left -= with_head;
     }
@@ -209,7 +217,8 @@ pub(super) fn open_framed(path: &Path, bytes: u64) -> io::Result<File> {
 
 /// Returns whether the record of a key, whose value has this offset and size, is intact.
 pub(super) fn is_value_intact(
-    file: &File,
+    database: &Database,
+    (file, number): (&File, u64),
     key: &[u8],
     offset: u64,
     bytes: u64,
@@ -221,8 +230,11 @@ pub(super) fn is_value_intact(
         return Ok(false);
     }
 
-    let (head, body) = record.split_at(RECORD_HEADER_BYTES);
-    Ok(head[24..28] == masked_crc32c(&head[..24]) && head[28..] == masked_crc32c(body))
+    let (head, body) =
+        record.split_first_chunk::<RECORD_HEADER_BYTES>().expect("the record has a header");
+    Ok(head[24..28] == masked_crc32c(&head[..24])
+        && head[28..] == masked_crc32c(body)
+        && database.files().accepts_blob_tag(number, start, head))
 }
 
 fn has_footer(path: &Path) -> io::Result<bool> {
