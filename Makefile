@@ -71,7 +71,7 @@ check:
 
 ## make one-unit NAME=...: run the unit, model and simulation tests whose names contain NAME; `make unit` runs them all.
 unit one-unit:
-	@scripts/test unit '$(if $(filter one-%,$@),$(NAME))' $(TEST_BUILD) --lib --bin bench --test model --test pinned
+	@scripts/test unit '$(if $(filter one-%,$@),$(NAME))' $(TEST_BUILD) --lib --bin bench --test model
 
 ## make one-process NAME=...: run the process tests whose names contain NAME; `make processes` runs them all.
 processes one-process: test-programs

@@ -74,7 +74,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # The upgrade tests build every release. With CI=true, which GitHub sets, a missing release fails the run.
+          # The upgrade tests build the last release. With CI=true, which GitHub sets, a missing release fails the run.
           fetch-depth: 0
           persist-credentials: false
       # Only restored: saving a build for each part would evict the cache of the test job.

@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn new_wire_types_can_grow() {
-        let released = read("integration-tests/fixtures/232a3e8/kvapi.rs");
+        let exempt = read(".config/exhaustive-wire-types.txt");
         let mut wire_types = 0;
 
         visit(&crate_dir("kvapi").join("src"), &["rs"], &mut |_, text| {
@@ -76,7 +76,7 @@ mod tests {
                 }
 
                 wire_types += 1;
-                if released.contains(&format!("::{name}\n")) {
+                if exempt.lines().any(|line| line == name) {
                     continue;
                 }
 

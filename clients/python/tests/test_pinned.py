@@ -1,6 +1,6 @@
-"""The public names and signatures of each pinned release still exist. Additions are allowed.
+"""The documented names and signatures of the last release still exist. Additions are allowed.
 
-Run this file to print the list for a new release.
+Run this file to list all public names, of which `scripts/pin-surface` keeps the documented ones.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def describe_package() -> set[str]:
     return lines
 
 
-def test_the_names_and_signatures_of_pinned_releases_still_exist() -> None:
+def test_the_names_and_signatures_of_the_last_release_still_exist() -> None:
     lists = sorted(FIXTURES.glob("*/python.txt"))
     assert lists
     for file in lists:

@@ -13,13 +13,14 @@ use super::report::Violation;
 use super::world::World;
 
 /// The newest feature level of each release.
-pub const RELEASED_LEVELS: [Level; 6] = [
+pub const RELEASED_LEVELS: [Level; 7] = [
     Level::INITIAL,
     Level::OVERLAPPING_PLAN_RECOVERY,
     Level::SHARDS,
     Level::TRANSACTIONS,
     Level::WOUND_WAIT,
     Level::OVERLOAD_CAUSES,
+    Level::TIMELINES,
 ];
 
 /// Returns the level at which a seed's cluster starts. Every other run of a profile is an upgrade,

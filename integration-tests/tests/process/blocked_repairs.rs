@@ -202,21 +202,12 @@ async fn a_lowering_waits_for_a_node_in_maintenance_and_counts_its_replicas() ->
     cluster.finish()
 }
 
-mod from_232a3e8 {
+mod from_268dc24 {
     use integration_tests::cluster::released_binary;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn digests_match_after_a_repair_under_load_in_a_mixed_cluster() -> anyhow::Result<()> {
-        Box::pin(super::check_mixed_repair(released_binary("kvnode", "232a3e8")?)).await
-    }
-}
-
-mod from_ba342b4 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn digests_match_after_a_repair_under_load_in_a_mixed_cluster() -> anyhow::Result<()> {
-        Box::pin(super::check_mixed_repair(released_binary("kvnode", "ba342b4")?)).await
+        Box::pin(super::check_mixed_repair(released_binary("kvnode", "268dc24")?)).await
     }
 }
 

@@ -20,7 +20,7 @@ const COMMITS: [&str; 5] = ["da9d107", "005ca76", "14bf45d", "dab677f", "5a89390
 /// The first release. It hashed keys with braces differently.
 const FIRST_HASH: &str = "e817817";
 
-fn unpack(commit: &str) -> anyhow::Result<(TempDir, Vec<PathBuf>)> {
+pub fn unpack(commit: &str) -> anyhow::Result<(TempDir, Vec<PathBuf>)> {
     let archive =
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/formats/{commit}.tar.xz"));
     let directory = tempfile::tempdir()?;
@@ -32,7 +32,7 @@ fn unpack(commit: &str) -> anyhow::Result<(TempDir, Vec<PathBuf>)> {
 }
 
 /// Returns a stopped cluster with these data directories.
-async fn install(nodes: &[PathBuf]) -> anyhow::Result<Cluster> {
+pub async fn install(nodes: &[PathBuf]) -> anyhow::Result<Cluster> {
     let cluster =
         Cluster::start_without_bootstrap(ClusterOptions { is_secure: false, ..Default::default() })
             .await?;

@@ -1,4 +1,4 @@
-//! The Rust client's concurrent calls share a request, or fall back to single requests.
+//! The Rust client's concurrent calls share a request.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -54,21 +54,12 @@ async fn concurrent_calls_share_a_connection_and_are_counted_individually() -> a
     Box::pin(check_shared_connection(find_binary("kvnode", "KVNODE")?)).await
 }
 
-mod from_232a3e8 {
+mod from_268dc24 {
     use integration_tests::cluster::released_binary;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn calls_to_an_older_node_share_a_connection() -> anyhow::Result<()> {
-        Box::pin(super::check_shared_connection(released_binary("kvnode", "232a3e8")?)).await
-    }
-}
-
-mod from_ba342b4 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn calls_to_an_older_node_share_a_connection() -> anyhow::Result<()> {
-        Box::pin(super::check_shared_connection(released_binary("kvnode", "ba342b4")?)).await
+        Box::pin(super::check_shared_connection(released_binary("kvnode", "268dc24")?)).await
     }
 }
 
@@ -100,33 +91,6 @@ async fn check_shared_connection(kvnode: PathBuf) -> anyhow::Result<()> {
     ensure!(report["result"]["operations"].as_u64() > Some(0), "{report}");
     let log = cluster.node(0).log();
     ensure!(!log.contains("checksums may be slow"), "{log}");
-    cluster.finish()
-}
-
-/// This release has no multiplexing.
-mod from_97a9986 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn calls_to_an_older_node_are_single_requests() -> anyhow::Result<()> {
-        Box::pin(super::check_single_requests(released_binary("kvnode", "97a9986")?)).await
-    }
-}
-
-/// This release multiplexes only inside a `POST`.
-mod from_f6fbd81 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn calls_to_an_older_node_are_single_requests() -> anyhow::Result<()> {
-        Box::pin(super::check_single_requests(released_binary("kvnode", "f6fbd81")?)).await
-    }
-}
-
-async fn check_single_requests(old: PathBuf) -> anyhow::Result<()> {
-    let options = ClusterOptions { nodes: 1, binary: Some(old), ..Default::default() };
-    let cluster = Cluster::start(options).await?;
-    check_concurrent_calls(&cluster.routing_client(READY_DEADLINE).await?, "count").await?;
     cluster.finish()
 }
 

@@ -3,6 +3,7 @@
 //! make a test pass.
 
 mod data;
+mod rust_client;
 mod surface;
 
 use std::path::{Path, PathBuf};
@@ -40,23 +41,8 @@ macro_rules! release_tests {
         }
 
         #[test]
-        fn commands_flags_and_settings_still_exist() -> anyhow::Result<()> {
-            surface::check_command_lines(RELEASE)
-        }
-
-        #[test]
         fn a_configuration_file_is_still_accepted() -> anyhow::Result<()> {
             surface::check_configuration_file(RELEASE)
-        }
-
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn routes_json_fields_error_codes_and_metrics_still_exist() -> anyhow::Result<()> {
-            Box::pin(surface::check_api(RELEASE)).await
-        }
-
-        #[test]
-        fn names_that_no_binary_lists_are_still_in_the_source() -> anyhow::Result<()> {
-            surface::check_literals(RELEASE)
         }
     };
 }
@@ -64,11 +50,6 @@ macro_rules! release_tests {
 /// Declares the tests that apply to 0.4.0 and later releases.
 macro_rules! tests_since_0_4 {
     () => {
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn redis_commands_still_exist() -> anyhow::Result<()> {
-            Box::pin(surface::check_redis_commands(RELEASE)).await
-        }
-
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         async fn the_ring_keeps_its_balance_and_replication_factor() -> anyhow::Result<()> {
             Box::pin(data::ring::check_placement(RELEASE)).await
@@ -96,6 +77,26 @@ macro_rules! tests_since_0_4 {
     };
 }
 
+/// Declares the tests that apply to 0.5.0 and later releases.
+macro_rules! tests_since_0_5 {
+    () => {
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn retries_find_their_hashed_idempotency_rows() -> anyhow::Result<()> {
+            Box::pin(data::idempotency::check_hashed_rows(RELEASE)).await
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn a_lagging_replica_applies_the_hash_patches_in_the_log() -> anyhow::Result<()> {
+            Box::pin(data::log::check_missed_entries(RELEASE)).await
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn a_repair_that_went_around_a_node_stays_in_effect() -> anyhow::Result<()> {
+            Box::pin(data::repair::check_detour(RELEASE)).await
+        }
+    };
+}
+
 /// Release 0.1.0, with feature level 6.
 mod b1dad7d {
     release_tests!("b1dad7d");
@@ -104,21 +105,11 @@ mod b1dad7d {
 /// Release 0.2.0, with feature level 13.
 mod v97a9986 {
     release_tests!("97a9986");
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn redis_commands_still_exist() -> anyhow::Result<()> {
-        Box::pin(surface::check_redis_commands(RELEASE)).await
-    }
 }
 
 /// Release 0.3.0, with feature level 15.
 mod f6fbd81 {
     release_tests!("f6fbd81");
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn redis_commands_still_exist() -> anyhow::Result<()> {
-        Box::pin(surface::check_redis_commands(RELEASE)).await
-    }
 }
 
 /// Release 0.4.0, with feature level 16.
@@ -131,20 +122,53 @@ mod ba342b4 {
 mod v232a3e8 {
     release_tests!("232a3e8");
     tests_since_0_4!();
+    tests_since_0_5!();
+}
+
+/// Release 0.6.0, with feature level 18. It is the last release, so its documented names are pinned too.
+mod v268dc24 {
+    release_tests!("268dc24");
+    tests_since_0_4!();
+    tests_since_0_5!();
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn retries_find_their_hashed_idempotency_rows() -> anyhow::Result<()> {
-        Box::pin(data::idempotency::check_hashed_rows(RELEASE)).await
+    async fn tokens_rate_limits_and_a_quota_stay_in_effect() -> anyhow::Result<()> {
+        Box::pin(data::restrictions::check_restrictions(RELEASE)).await
+    }
+
+    #[test]
+    fn the_missed_entries_have_bounded_increments() -> anyhow::Result<()> {
+        data::log::check_bounded_increments(RELEASE)
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_lagging_replica_applies_the_hash_patches_in_the_log() -> anyhow::Result<()> {
-        Box::pin(data::log::check_missed_entries(RELEASE)).await
+    async fn a_rebuilt_replica_is_compared_and_serves() -> anyhow::Result<()> {
+        Box::pin(data::damage::check_rebuilt(RELEASE)).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_repair_that_went_around_a_node_stays_in_effect() -> anyhow::Result<()> {
-        Box::pin(data::repair::check_detour(RELEASE)).await
+    async fn discarded_keys_stay_discarded() -> anyhow::Result<()> {
+        Box::pin(data::damage::check_discard(RELEASE)).await
+    }
+
+    #[test]
+    fn commands_flags_and_settings_still_exist() -> anyhow::Result<()> {
+        surface::check_command_lines(RELEASE)
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn routes_json_fields_error_codes_and_metrics_still_exist() -> anyhow::Result<()> {
+        Box::pin(surface::check_api(RELEASE)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn redis_commands_still_exist() -> anyhow::Result<()> {
+        Box::pin(surface::check_redis_commands(RELEASE)).await
+    }
+
+    #[test]
+    fn names_that_no_binary_lists_are_still_in_the_source() -> anyhow::Result<()> {
+        surface::check_literals(RELEASE)
     }
 }
 
@@ -160,11 +184,16 @@ impl Release {
 
     /// Unpacks the archive that `scripts/fixtures` wrote.
     fn unpack(self) -> anyhow::Result<TempDir> {
-        let directory = tempfile::Builder::new().prefix("ringkv-fixture-").tempdir()?;
-        let mut tar = Command::new("tar");
-        tar.arg("-xJf").arg(self.fixture("data.tar.xz")).arg("-C").arg(directory.path());
-        let output = tar.output().context("cannot run tar")?;
-        ensure!(output.status.success(), "{tar:?}: {}", String::from_utf8_lossy(&output.stderr));
-        Ok(directory)
+        unpack(&self.fixture("data.tar.xz"))
     }
+}
+
+/// Unpacks an archive into a temporary directory.
+fn unpack(archive: &Path) -> anyhow::Result<TempDir> {
+    let directory = tempfile::Builder::new().prefix("ringkv-fixture-").tempdir()?;
+    let mut tar = Command::new("tar");
+    tar.arg("-xJf").arg(archive).arg("-C").arg(directory.path());
+    let output = tar.output().context("cannot run tar")?;
+    ensure!(output.status.success(), "{tar:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(directory)
 }

@@ -1,16 +1,14 @@
 //! A tenant writes beyond its storage quota, beside another tenant that must notice nothing.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, ports};
-use integration_tests::plans::{finish, kvctl_ok, serve, wait_check};
+use integration_tests::cluster::{Cluster, ClusterOptions, ports};
+use integration_tests::plans::{finish, kvctl_ok, serve};
 use integration_tests::redis::Redis;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::Request;
 use kvapi::batch::BATCH_PATH;
-use kvapi::quotas::QUOTAS_PATH;
 use kvapi::rate_limits::{RATE_LIMITS_PATH, RateLimit, RateLimits};
 use kvapi::{Client, Outcome, PutOptions};
 use serde_json::json;
@@ -291,63 +289,4 @@ async fn a_quota_holds_with_a_dead_node_after_a_restart_and_during_a_join() -> a
         result = other_tenant => result.context("the other tenant")?,
     }
     cluster.finish()
-}
-
-/// Checks that no node applies a bounded increment without its bound, and that quotas wait for the upgrade.
-async fn check_upgrade(old: PathBuf) -> anyhow::Result<()> {
-    let options = ClusterOptions { is_secure: false, ..ClusterOptions::default() };
-    let cluster = Cluster::start_without_bootstrap(options).await?;
-    cluster.node(2).terminate(READY_DEADLINE).await?;
-    cluster.node(2).set_binary(&old);
-    cluster.node(2).start()?;
-    cluster.wait_status(2, "/livez", 200).await?;
-    cluster.bootstrap().await?;
-    cluster.wait_ready().await?;
-
-    let withdrawal = json!({"op": "incr", "key": "b/stock", "by": -1, "min": 0});
-    let withdrawals = [
-        post("b/stock?op=incr&by=-1&min=0", ""),
-        Request::post_json(BATCH_PATH, &json!({"ops": [withdrawal], "atomic": true})),
-        txn(&[withdrawal]),
-    ];
-    let quota = Request::post_json(QUOTAS_PATH, &json!({"prefix": "a/", "bytes": 1 << 20}));
-    for node in cluster.running() {
-        let mut session = Session::new(&cluster, node);
-        for request in withdrawals.iter().chain([&quota]) {
-            let reply = session.send(request).await?;
-            // The older node knows neither the parameter nor the route.
-            let expected: &[u16] = if node == 2 { &[400, 404] } else { &[501] };
-            ensure!(
-                expected.contains(&reply.status),
-                "{} through node {node}: {reply}",
-                request.path
-            );
-        }
-    }
-    let stock = Session::new(&cluster, 0).call(&Request::new("GET", "/v1/kv/b/stock")).await?;
-    ensure!(stock.status == 404, "a bound was ignored: {stock}");
-
-    cluster.node(2).kill()?;
-    cluster.node(2).set_binary(cluster.initial_binary());
-    cluster.restart(2).await?;
-    wait_check(&cluster, READY_DEADLINE).await?;
-    kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
-
-    expect(&cluster, "limit set a/ --bytes 1MiB", 0, "1.00 MiB").await?;
-    flood(cluster.client()).await?;
-    wait_for_status(&cluster, 429).await?;
-    for request in &withdrawals {
-        let reply = Session::new(&cluster, 2).call(request).await?;
-        ensure!(reply.status == 412, "{} after the upgrade: {reply}", request.path);
-    }
-    cluster.finish()
-}
-
-mod from_232a3e8 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn quotas_and_bounds_are_rejected_until_the_upgrade_is_finished() -> anyhow::Result<()> {
-        Box::pin(super::check_upgrade(released_binary("kvnode", "232a3e8")?)).await
-    }
 }

@@ -157,30 +157,12 @@ async fn a_hot_key_is_named_and_no_plan_is_advised() -> anyhow::Result<()> {
     cluster.finish()
 }
 
-mod from_232a3e8 {
+mod from_268dc24 {
     use integration_tests::cluster::released_binary;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_released_kvctl_reviews_applies_and_checks_the_new_plans() -> anyhow::Result<()> {
-        Box::pin(super::check_released_kvctl(released_binary("kvctl", "232a3e8")?)).await
-    }
-}
-
-mod from_ba342b4 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_released_kvctl_reviews_applies_and_checks_the_new_plans() -> anyhow::Result<()> {
-        Box::pin(super::check_released_kvctl(released_binary("kvctl", "ba342b4")?)).await
-    }
-}
-
-mod from_f6fbd81 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_released_kvctl_reviews_applies_and_checks_the_new_plans() -> anyhow::Result<()> {
-        Box::pin(super::check_released_kvctl(released_binary("kvctl", "f6fbd81")?)).await
+        Box::pin(super::check_released_kvctl(released_binary("kvctl", "268dc24")?)).await
     }
 }
 

@@ -209,23 +209,13 @@ async fn a_partition_that_dies_during_a_pipeline_leaves_no_other_key_locked() ->
     cluster.finish()
 }
 
-mod from_232a3e8 {
+mod from_268dc24 {
     use integration_tests::cluster::released_binary;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn pipelines_and_large_hashes_keep_replicas_equal_through_an_upgrade()
     -> anyhow::Result<()> {
-        Box::pin(super::check_upgrade(released_binary("kvnode", "232a3e8")?)).await
-    }
-}
-
-mod from_ba342b4 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn pipelines_and_large_hashes_keep_replicas_equal_through_an_upgrade()
-    -> anyhow::Result<()> {
-        Box::pin(super::check_upgrade(released_binary("kvnode", "ba342b4")?)).await
+        Box::pin(super::check_upgrade(released_binary("kvnode", "268dc24")?)).await
     }
 }
 

@@ -338,30 +338,12 @@ async fn healthy_nodes_stay_ready_while_two_of_five_hang() -> anyhow::Result<()>
     cluster.finish()
 }
 
-mod from_232a3e8 {
+mod from_268dc24 {
     use integration_tests::cluster::released_binary;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_stalled_node_is_no_redundancy_during_an_upgrade() -> anyhow::Result<()> {
-        Box::pin(super::check_stall_during_upgrade(released_binary("kvnode", "232a3e8")?)).await
-    }
-}
-
-mod from_ba342b4 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_stalled_node_is_no_redundancy_during_an_upgrade() -> anyhow::Result<()> {
-        Box::pin(super::check_stall_during_upgrade(released_binary("kvnode", "ba342b4")?)).await
-    }
-}
-
-mod from_f6fbd81 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_stalled_node_is_no_redundancy_during_an_upgrade() -> anyhow::Result<()> {
-        Box::pin(super::check_stall_during_upgrade(released_binary("kvnode", "f6fbd81")?)).await
+        Box::pin(super::check_stall_during_upgrade(released_binary("kvnode", "268dc24")?)).await
     }
 }
 

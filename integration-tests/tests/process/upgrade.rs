@@ -1,5 +1,4 @@
-//! Rolling upgrades from earlier releases, and rollbacks to them, with the binaries of both
-//! versions.
+//! Rolling upgrades from the last release, and rollbacks to it, with the binaries of both versions.
 //!
 //! The current version may or may not add a feature level. The tests read the level of the earlier
 //! release from its binary and check the behaviour that applies.
@@ -11,12 +10,12 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
+use integration_tests::cluster::{Cluster, ClusterOptions, find_binary};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{kvctl_ok, kvctl_through, wait_check};
 use integration_tests::wait::wait_for;
-use kvapi::{GetOptions, ProblemCode, PutOptions};
+use kvapi::{GetOptions, PutOptions};
 use kvcore::Level;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -25,7 +24,7 @@ use serde_json::json;
 
 use crate::batches::check_applied_once;
 use crate::identities::{EXIT_FENCED, check_fenced};
-use crate::transactions::session::{Session, get, increments, key, txn};
+use crate::transactions::session::{Session, get, increments, key};
 
 /// Time for a graceful shutdown.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
@@ -35,48 +34,25 @@ const NEWEST: u8 = Level::NEWEST.get();
 /// Large enough for the store to treat a value as large.
 const LARGE_VALUE_BYTES: usize = 64 << 10;
 
-/// Declares the tests of an upgrade from a release.
-macro_rules! upgrade_tests {
-    ($commit:literal) => {
-        use integration_tests::cluster::released_binary;
+mod from_268dc24 {
+    use integration_tests::cluster::released_binary;
 
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn a_rolling_upgrade_under_load_can_be_rolled_back_until_it_is_finished()
-        -> anyhow::Result<()> {
-            Box::pin(super::check_rolling_upgrade(released_binary("kvnode", $commit)?)).await
-        }
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_rolling_upgrade_under_load_can_be_rolled_back_until_it_is_finished()
+    -> anyhow::Result<()> {
+        Box::pin(super::check_rolling_upgrade(released_binary("kvnode", "268dc24")?)).await
+    }
 
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn a_mixed_version_cluster_bootstraps_at_the_older_level() -> anyhow::Result<()> {
-            Box::pin(super::check_mixed_bootstrap(released_binary("kvnode", $commit)?)).await
-        }
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_mixed_version_cluster_bootstraps_at_the_older_level() -> anyhow::Result<()> {
+        Box::pin(super::check_mixed_bootstrap(released_binary("kvnode", "268dc24")?)).await
+    }
 
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version()
-        -> anyhow::Result<()> {
-            crate::linearizable::check_version_changes(released_binary("kvnode", $commit)?).await
-        }
-    };
-}
-
-mod from_232a3e8 {
-    upgrade_tests!("232a3e8");
-}
-
-mod from_ba342b4 {
-    upgrade_tests!("ba342b4");
-}
-
-mod from_f6fbd81 {
-    upgrade_tests!("f6fbd81");
-}
-
-mod from_97a9986 {
-    upgrade_tests!("97a9986");
-}
-
-mod from_b1dad7d {
-    upgrade_tests!("b1dad7d");
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version()
+    -> anyhow::Result<()> {
+        crate::linearizable::check_version_changes(released_binary("kvnode", "268dc24")?).await
+    }
 }
 
 /// Upgrades a cluster under load, with a rollback before and after `kvctl upgrade finish`.
@@ -105,9 +81,6 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
     restart_with(&mut cluster, 1, &new).await?;
     restart_with(&mut cluster, 2, &new).await?;
     wait_check(&cluster, STOP_DEADLINE).await?;
-    if old_level < Level::TRANSACTIONS.get() {
-        check_transactions_are_rejected(&cluster).await?;
-    }
     if old_level < NEWEST {
         wait_hint(&cluster, "all nodes are upgraded: `kvctl upgrade finish`").await?;
         let finished = kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
@@ -162,9 +135,7 @@ async fn check_mixed_bootstrap(old: PathBuf) -> anyhow::Result<()> {
         wait_hint(&cluster, &format!("on n3; {} on n1, n2", env!("CARGO_PKG_VERSION"))).await?;
     }
     check_applied_once(&cluster, "mixed").await?;
-    if old_level >= Level::TRANSACTIONS.get() {
-        check_transactions_keep_replicas_equal(&cluster).await?;
-    }
+    check_transactions_keep_replicas_equal(&cluster).await?;
     cluster.finish()
 }
 
@@ -231,27 +202,8 @@ async fn check_finish_is_rejected(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that every node rejects a transaction, and names the command that enables it.
-async fn check_transactions_are_rejected(cluster: &Cluster) -> anyhow::Result<()> {
-    let request = txn(&increments(&[key(1, "upgrade"), key(2, "upgrade")]));
-    for node in cluster.running() {
-        let mut session = Session::new(cluster, node);
-        let problem = session.expect_problem(&request, ProblemCode::NotImplemented).await?;
-        ensure!(problem.hint.as_deref() == Some("kvctl upgrade finish"), "{problem:?}");
-    }
-    Ok(())
-}
-
-/// Checks that every node commits a transaction once it knows the new feature level, and that the
-/// rejected transactions have changed nothing.
+/// Checks that every node commits a transaction after the upgrade.
 async fn check_transactions_work(cluster: &Cluster) -> anyhow::Result<()> {
-    for node in cluster.running() {
-        let mut session = Session::new(cluster, node);
-        wait_for("the new feature level", READY_DEADLINE, async || {
-            session.results(&txn(&[])).await.map_err(|error| format!("{error:#}"))
-        })
-        .await?;
-    }
     let keys = [key(1, "upgrade"), key(2, "upgrade")];
     for (count, node) in (1..).zip(cluster.running()) {
         let mut session = Session::new(cluster, node);

@@ -24,39 +24,12 @@ async fn watches_end_and_clients_fail_over() -> anyhow::Result<()> {
     check_failover(find_binary("kvctl", "KVCTL")?).await
 }
 
-mod from_232a3e8 {
+mod from_268dc24 {
     use integration_tests::cluster::released_binary;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn released_clients_fail_over() -> anyhow::Result<()> {
-        Box::pin(super::check_failover(released_binary("kvctl", "232a3e8")?)).await
-    }
-}
-
-mod from_ba342b4 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn released_clients_fail_over() -> anyhow::Result<()> {
-        Box::pin(super::check_failover(released_binary("kvctl", "ba342b4")?)).await
-    }
-}
-
-mod from_f6fbd81 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn released_clients_fail_over() -> anyhow::Result<()> {
-        Box::pin(super::check_failover(released_binary("kvctl", "f6fbd81")?)).await
-    }
-}
-
-mod from_97a9986 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn released_clients_fail_over() -> anyhow::Result<()> {
-        Box::pin(super::check_failover(released_binary("kvctl", "97a9986")?)).await
+        Box::pin(super::check_failover(released_binary("kvctl", "268dc24")?)).await
     }
 }
 

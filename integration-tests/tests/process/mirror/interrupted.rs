@@ -192,7 +192,7 @@ async fn a_second_mirror_takes_over_the_position_of_a_busy_one() -> anyhow::Resu
     clusters.finish()
 }
 
-mod from_232a3e8 {
+mod from_268dc24 {
     use anyhow::ensure;
     use integration_tests::cluster::{find_binary, released_binary};
 
@@ -200,7 +200,7 @@ mod from_232a3e8 {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn either_version_completes_the_comparison_of_the_other() -> anyhow::Result<()> {
-        let old = released_binary("kvctl", "232a3e8")?;
+        let old = released_binary("kvctl", "268dc24")?;
         let new = find_binary("kvctl", "KVCTL")?;
         for (first, second) in [(&old, &new), (&new, &old)] {
             let clusters = Clusters::start(32).await?;

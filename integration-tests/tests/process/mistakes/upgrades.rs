@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 
-use super::operator::{at_once, eventually, expect, expect_all, expect_no_warning};
+use super::operator::{at_once, eventually, expect_all, expect_no_warning};
 
 /// Starts two rolling restarts at the same time, several times. Returns the exit codes of each round.
 async fn race_two_maintenances(cluster: &Cluster) -> anyhow::Result<Vec<[i32; 2]>> {
@@ -68,20 +68,17 @@ async fn only_one_zone_is_in_maintenance_at_a_time() -> anyhow::Result<()> {
     cluster.finish()
 }
 
-/// This release has no event history, and does not check concurrent maintenances.
-mod from_f6fbd81 {
+mod from_268dc24 {
     use integration_tests::cluster::{find_binary, released_binary};
     use kvcore::Level;
 
     use super::*;
-    use crate::mistakes::operator::run_on;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn slips_in_an_upgrade_are_caught_before_the_level_is_raised() -> anyhow::Result<()> {
-        let binary = Some(released_binary("kvnode", "f6fbd81")?);
+        let binary = Some(released_binary("kvnode", "268dc24")?);
         let cluster =
             Cluster::start(ClusterOptions { binary, ..ClusterOptions::default() }).await?;
-        expect(&cluster, "events", 4, "upgrade all nodes").await?;
         expect_no_warning(&cluster).await?;
         for node in 0..3 {
             expect_all(
@@ -94,11 +91,6 @@ mod from_f6fbd81 {
             )
             .await?;
             if node == 2 {
-                for _ in 0..5 {
-                    let (code, text) =
-                        run_on(&[cluster.node(2), cluster.node(0)], "events").await?;
-                    ensure!(code == 0, "{text}");
-                }
                 ensure!(at_once(&cluster, ["upgrade finish --yes"; 2]).await? == [4, 4]);
             }
             cluster.node(node).terminate(READY_DEADLINE).await?;
@@ -107,19 +99,8 @@ mod from_f6fbd81 {
         }
         eventually(&cluster, "check", 0, "WARN upgrade all nodes are upgraded").await?;
         race_two_maintenances(&cluster).await?;
-        expect_all(
-            &cluster,
-            &[
-                ("node maintenance on n1", 0, ""),
-                ("node maintenance on n2", 4, "n1 is in maintenance"),
-                ("node maintenance off n1", 0, ""),
-                ("events", 0, "until `kvctl upgrade finish`"),
-            ],
-        )
-        .await?;
-        ensure!(!cluster.node(0).data_dir.join("EVENTS").exists());
         ensure!(at_once(&cluster, ["upgrade finish --yes"; 2]).await? == [0, 0]);
-        let finished = format!("upgrade finished: feature level 15 -> {} [", Level::NEWEST.get());
+        let finished = format!("upgrade finished: feature level 18 -> {} [", Level::NEWEST.get());
         eventually(&cluster, "events", 0, &finished).await?;
         expect_no_warning(&cluster).await?;
         cluster.finish()

@@ -1,9 +1,7 @@
 //! A node that returns after many writes catches up within `memory_bytes`, and so do its leaders.
 
-use std::path::PathBuf;
-
 use anyhow::ensure;
-use integration_tests::cluster::{Cluster, ClusterOptions, find_binary};
+use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::outage::bulk::Bulk;
 use integration_tests::outage::{Commits, peak_resident_bytes};
 
@@ -20,34 +18,16 @@ const ROUNDS: usize = 12;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_returning_node_and_its_leaders_stay_within_their_memory() -> anyhow::Result<()> {
-    let (cluster, bulk) = Box::pin(write_during_outage(None)).await?;
+    let (cluster, bulk) = Box::pin(write_during_outage()).await?;
     Box::pin(return_with_all_data(&cluster, &bulk)).await?;
     check_memory(&cluster, &cluster.running())?;
-    cluster.finish()
-}
-
-/// This release sends as fast as it can, and has no memory budget of its own.
-mod from_97a9986 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_returning_node_stays_within_its_memory_under_older_leaders() -> anyhow::Result<()> {
-        Box::pin(super::check_return_under(released_binary("kvnode", "97a9986")?)).await
-    }
-}
-
-async fn check_return_under(previous: PathBuf) -> anyhow::Result<()> {
-    let (cluster, bulk) = Box::pin(write_during_outage(Some(previous))).await?;
-    cluster.node(ABSENT).set_binary(&find_binary("kvnode", "KVNODE")?);
-    Box::pin(return_with_all_data(&cluster, &bulk)).await?;
-    check_memory(&cluster, &[ABSENT])?;
     cluster.finish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_killed_while_it_catches_up_stays_within_its_memory_both_times()
 -> anyhow::Result<()> {
-    let (cluster, bulk) = Box::pin(write_during_outage(None)).await?;
+    let (cluster, bulk) = Box::pin(write_during_outage()).await?;
     let commits = Commits::read(&cluster).await?;
     cluster.node(ABSENT).start()?;
     commits.wait_applied(&cluster, ABSENT, commits.entries() * 2 / 3, CATCH_UP_DEADLINE).await?;
@@ -59,10 +39,9 @@ async fn a_node_that_is_killed_while_it_catches_up_stays_within_its_memory_both_
 }
 
 /// Starts a cluster, kills a node, and writes more than a node's memory holds.
-async fn write_during_outage(binary: Option<PathBuf>) -> anyhow::Result<(Cluster, Bulk)> {
+async fn write_during_outage() -> anyhow::Result<(Cluster, Bulk)> {
     let arguments = vec!["--memory-bytes".to_owned(), MEMORY_BYTES.to_string()];
-    let options =
-        ClusterOptions { partitions: PARTITIONS, binary, arguments, ..ClusterOptions::default() };
+    let options = ClusterOptions { partitions: PARTITIONS, arguments, ..ClusterOptions::default() };
     let cluster = Cluster::start(options).await?;
     cluster.node(ABSENT).kill()?;
     let bulk = Bulk::uniform(KEYS, VALUE_BYTES);

@@ -1,12 +1,15 @@
 //! The data directories, the backup and the export of a pinned release can still be used.
 
+pub(super) mod damage;
 pub(super) mod history;
 pub(super) mod idempotency;
 pub(super) mod log;
 pub(super) mod repair;
+pub(super) mod restrictions;
 pub(super) mod ring;
 pub(super) mod targets;
 pub(super) mod undo;
+mod unfinished_upgrades;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,6 +30,7 @@ use kvapi::events::ClusterEvent;
 use kvapi::paths::encode_key64;
 use kvapi::plans::{MoveStage, PlanPhase, PlanRecord};
 use kvapi::{ScanOptions, WatchOptions, Watched};
+use kvcore::Level;
 use serde::Deserialize;
 use serde_json::Value;
 use storage::StoppedStore;
@@ -63,6 +67,8 @@ pub(super) async fn check_upgrade(release: Release) -> anyhow::Result<()> {
     // At the newest feature level, the expiry index that the release wrote removes the short-lived
     // keys.
     kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
+    let level = cluster.status(0).await?.feature_level;
+    ensure!(level == Level::NEWEST.get(), "the cluster ends at level {level}");
     let later_ms = expected.killed_at_ms + LATER_MS;
     cluster.nodes().iter().try_for_each(|node| node.kill())?;
     start_at(&mut cluster, &clock, later_ms).await?;
@@ -125,7 +131,7 @@ struct Fixture {
     expected: Expected,
 }
 
-/// What `scripts/fixtures` wrote to the cluster.
+/// What `scripts/fixtures` or `scripts/upgrade-fixtures` wrote to the cluster.
 #[derive(Deserialize)]
 struct Expected {
     killed_at_ms: u64,
@@ -138,7 +144,9 @@ struct Expected {
     #[serde(default)]
     transactions: Vec<Transaction>,
     /// A resume token from before all `events`.
+    #[serde(default)]
     watch_token: String,
+    #[serde(default)]
     events: Vec<Event>,
     /// Redis commands with their replies, as [`Redis::expect`] takes them. Release 0.1.0 has none.
     #[serde(default)]
@@ -158,6 +166,13 @@ struct Expected {
     /// Written after the backup, while n3 was down.
     #[serde(default)]
     keys_in_log: Vec<Key>,
+    /// Releases before 0.6.0 lack this field and the following fields.
+    restrictions: Option<restrictions::Restrictions>,
+    quota: Option<restrictions::Quota>,
+    discard: Option<damage::Discard>,
+    rebuilt: Option<damage::Rebuilt>,
+    /// In the fixture of an unfinished upgrade, the voter of group 0 that has missed commands.
+    behind: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -206,7 +221,10 @@ enum Versions {
 
 impl Fixture {
     fn unpack(release: Release) -> anyhow::Result<Self> {
-        let directory = release.unpack()?;
+        Self::read(release.unpack()?)
+    }
+
+    fn read(directory: TempDir) -> anyhow::Result<Self> {
         let expected = serde_json::from_slice(&fs::read(directory.path().join("expected.json"))?)?;
         Ok(Self { directory, expected })
     }
@@ -321,6 +339,12 @@ async fn finish_join(cluster: &Cluster) -> anyhow::Result<()> {
     wait_check(cluster, PLAN_DEADLINE).await
 }
 
+/// Returns a connection to the first running node.
+fn wire_to(cluster: &Cluster) -> anyhow::Result<Wire> {
+    let node = *cluster.running().first().context("no node is running")?;
+    Ok(Wire::new(cluster.node(node).client_address()))
+}
+
 async fn send(wire: &mut Wire, request: &Request) -> anyhow::Result<Reply> {
     match wire.exchange(request, Duration::from_secs(10)).await {
         Exchange::Responded(reply) => Ok(reply),
@@ -339,7 +363,7 @@ async fn check_keys(
     let scan = cluster.client().scan(ScanOptions::default());
     let mut listed: BTreeMap<Vec<u8>, _> =
         scan.map_ok(|it| (it.key.to_vec(), it.value)).try_collect().await?;
-    let mut wire = Wire::new(cluster.node(0).client_address());
+    let mut wire = wire_to(cluster)?;
     for key in keys {
         let bytes = key.bytes()?;
         let name = bytes.escape_ascii();
@@ -367,7 +391,7 @@ async fn check_redis(port: &Reservation, expected: &Expected) -> anyhow::Result<
 
 /// Retries the writes that had idempotency keys. None may be applied again.
 async fn check_replays(cluster: &Cluster, expected: &Expected) -> anyhow::Result<()> {
-    let mut wire = Wire::new(cluster.node(0).client_address());
+    let mut wire = wire_to(cluster)?;
     for Replay { path, idempotency_key, response } in &expected.replays {
         let request = Request::new("POST", path).header("idempotency-key", idempotency_key);
         let reply = send(&mut wire, &request).await?;

@@ -1,13 +1,10 @@
-//! Every name that users of a pinned release can depend on still exists. Additions are allowed.
+//! Every name that the last release documents still exists. Additions are allowed.
 //!
-//! A list has one entry per line, which starts with its kind. `surface.txt` has the names that the
-//! release's binaries list themselves, and `surface-hidden.txt` has the rest, taken from the
-//! release's source. An entry that the current binaries do not list is probed, so a hidden alias
-//! counts.
+//! `surface.txt` has one entry per line, which starts with its kind. An entry that the current
+//! binaries do not list is probed, so a hidden alias counts.
 //!
-//! To pin another release, run the newest release's tests with the new binaries in `KVNODE` and
-//! `KVCTL`, and with `RINGKV_SURFACE_TO=FILE`. The tests append the names that they find to the
-//! file. Then sort it with `LC_ALL=C sort -u`.
+//! With `RINGKV_SURFACE_TO=FILE`, the tests append the names that they find to the file.
+//! `scripts/pin-surface` keeps the documented names of that file.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -179,13 +176,11 @@ fn pinned(release: Release, kinds: &[&str]) -> anyhow::Result<Vec<String>> {
     let all_kinds =
         [COMMAND_LINE_KINDS, API_KINDS, METRIC_KINDS, REDIS_KINDS, LITERAL_KINDS].concat();
     let mut entries = Vec::new();
-    for name in ["surface.txt", "surface-hidden.txt"] {
-        let text = fs::read_to_string(release.fixture(name))?;
-        for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            let (kind, _) = split(line);
-            ensure!(all_kinds.contains(&kind), "{name}: no test checks `{line}`");
-            entries.extend(kinds.contains(&kind).then(|| line.to_owned()));
-        }
+    let text = fs::read_to_string(release.fixture("surface.txt"))?;
+    for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (kind, _) = split(line);
+        ensure!(all_kinds.contains(&kind), "no test checks `{line}`");
+        entries.extend(kinds.contains(&kind).then(|| line.to_owned()));
     }
     Ok(entries)
 }

@@ -1,10 +1,8 @@
 //! Commands on several keys of one tag work wherever commands on one key do. The tests with Redis
 //! libraries check that they are atomic.
 
-use std::path::PathBuf;
-
 use anyhow::{Context, ensure};
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary, ports};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::plans::kvctl_ok;
 use integration_tests::redis::Redis;
 use integration_tests::wait::wait_for;
@@ -130,30 +128,5 @@ async fn a_token_needs_only_read_access_to_read_and_write_access_to_delete() -> 
             .await?;
         ensure!(output.stdout.starts_with(expected.as_bytes()), "{command}: {output:?}");
     }
-    cluster.finish()
-}
-
-/// This release has no transactions across tags.
-mod from_97a9986 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_commands_work_with_older_leaders() -> anyhow::Result<()> {
-        Box::pin(super::check_older_leaders(released_binary("kvnode", "97a9986")?)).await
-    }
-}
-
-async fn check_older_leaders(previous: PathBuf) -> anyhow::Result<()> {
-    let mut cluster =
-        Cluster::start(ClusterOptions { binary: Some(previous), ..options() }).await?;
-    let (port, spare) = (ports::reserve()?, cluster.add_spare("z1").await?);
-    cluster.node(spare).kill()?;
-    cluster.node(spare).set_binary(&find_binary("kvnode", "KVNODE")?);
-    cluster.set_own_arguments(spare, &["--redis-addr", &port.address()]);
-    cluster.restart(spare).await?;
-    let mut redis = Redis::connect(&port.address()).await?;
-    redis.expect(&[WRITES, READS, DELETES].concat()).await?;
-    let error = redis.call_line("MSET a 1 b 2").await?;
-    ensure!(error.starts_with("-CROSSSLOT") && error.contains("kvctl upgrade finish"), "{error}");
     cluster.finish()
 }

@@ -1,13 +1,12 @@
 //! Redis databases and hashes are stored as ordinary keys and values.
 
-use std::path::PathBuf;
-
 use anyhow::ensure;
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
+use integration_tests::cluster::{Cluster, READY_DEADLINE};
 use integration_tests::plans::{kvctl, kvctl_ok};
 use integration_tests::wait::wait_for;
 
 use super::{Gateway, options};
+use crate::formats;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_database_has_its_own_keys_and_database_0_is_not_flushed_by_accident()
@@ -77,26 +76,15 @@ async fn hashes_survive_backup_export_and_mirror() -> anyhow::Result<()> {
     to.finish()
 }
 
-mod from_b1dad7d {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_upgraded_cluster_enables_databases_only_if_no_key_is_in_the_way()
-    -> anyhow::Result<()> {
-        Box::pin(super::check_databases_after_upgrade(released_binary("kvnode", "b1dad7d")?)).await
-    }
-}
-
-/// Upgrades a cluster from a binary without Redis databases, which need feature level 11.
-async fn check_databases_after_upgrade(old: PathBuf) -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(ClusterOptions { binary: Some(old), ..options() }).await?;
-    let gateway = Gateway::add(&mut cluster, &[]).await?;
-    for (index, node) in cluster.nodes().iter().enumerate() {
-        node.kill()?;
-        node.set_binary(&find_binary("kvnode", "KVNODE")?);
-        cluster.restart(index).await?;
-    }
+/// The fixture has feature level 5, and Redis databases need level 11.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgraded_cluster_enables_databases_only_if_no_key_is_in_the_way() -> anyhow::Result<()>
+{
+    let (_fixture, nodes) = formats::unpack("5a89390")?;
+    let mut cluster = formats::install(&nodes).await?;
+    cluster.nodes().iter().try_for_each(|node| node.start())?;
     cluster.wait_ready().await?;
+    let gateway = Gateway::add(&mut cluster, &[]).await?;
     let mut redis = gateway.connect().await?;
     redis
         .expect(
@@ -121,7 +109,7 @@ async fn check_databases_after_upgrade(old: PathBuf) -> anyhow::Result<()> {
         .expect(
             "
         SELECT 2 -> -ERR DB index is out of range...
-        KEYS * -> [redis-db/2/mine]
+        KEYS redis* -> [redis-db/2/mine]
         DEL redis-db/2/mine -> :1
     ",
         )

@@ -1,16 +1,13 @@
 //! Scans in reverse and between bounds.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
-use integration_tests::plans::{kvctl, kvctl_ok, kvctl_through};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::plans::{kvctl, kvctl_ok};
 use integration_tests::wait::wait_for;
-use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::batch::{BatchOp, BatchRequest, OpKind, TtlField};
 use kvapi::paths::encode_key64;
 use kvapi::scan::ScanOrder;
@@ -170,58 +167,5 @@ async fn kvctl_scans_in_reverse_between_bounds_and_up_to_a_limit() -> anyhow::Re
         let message = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.code() == Some(2) && message.contains("cannot start"), "{output:?}");
     }
-    cluster.finish()
-}
-
-/// This release has no reverse scans.
-mod from_97a9986 {
-    use integration_tests::cluster::released_binary;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn reverse_and_before_fail_on_every_node_until_the_upgrade_is_finished()
-    -> anyhow::Result<()> {
-        Box::pin(super::check_upgrade(released_binary("kvnode", "97a9986")?)).await
-    }
-}
-
-async fn check_upgrade(old: PathBuf) -> anyhow::Result<()> {
-    let new = find_binary("kvnode", "KVNODE")?;
-    let options = ClusterOptions { binary: Some(old), ..ClusterOptions::default() };
-    let cluster = Cluster::start(options).await?;
-    put(&cluster, "k", 40).await?;
-    let upgrade = async |index: usize| {
-        cluster.node(index).terminate(Duration::from_secs(10)).await?;
-        cluster.node(index).set_binary(&new);
-        cluster.restart(index).await
-    };
-    upgrade(0).await?;
-    for (index, status) in [(0, 501), (1, 400)] {
-        let node = cluster.node(index);
-        for query in ["reverse=true", "before=k", "before_b64=aw"] {
-            let request = Request::get(format!("/v1/kv?{query}"));
-            let reply = Wire::new(node.client_address()).exchange(&request, READY_DEADLINE).await;
-            ensure!(matches!(&reply, Exchange::Responded(it) if it.status == status), "{reply:?}");
-        }
-        for flag in ["--reverse", "--before=k"] {
-            let output = kvctl_through(&[node], &["scan", flag]).await?;
-            let message = String::from_utf8_lossy(&output.stderr);
-            let is_clear = message.contains("level 14") && message.contains("kvctl upgrade finish");
-            ensure!(!output.status.success() && output.stdout.is_empty() && is_clear, "{output:?}");
-        }
-        let output = kvctl_through(&[node], &["scan", "--after=k00009", "--limit=25"]).await?;
-        let expected = (10..35).map(|number| format!("k{number:05}"));
-        ensure!(String::from_utf8_lossy(&output.stdout).lines().eq(expected), "{output:?}");
-    }
-    upgrade(1).await?;
-    upgrade(2).await?;
-    wait_for("a reverse scan after the upgrade", READY_DEADLINE, async || {
-        let scan = async {
-            kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
-            kvctl_ok(&cluster, &["scan", "--reverse", "--before=k00002"]).await
-        };
-        let printed = scan.await.map_err(|error| format!("{error:#}"))?;
-        (printed == "k00001\nk00000\n").then_some(()).ok_or(printed)
-    })
-    .await?;
     cluster.finish()
 }

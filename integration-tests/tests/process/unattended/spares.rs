@@ -22,7 +22,7 @@ async fn a_dead_spare_is_forgotten_after_the_repair_delay_and_may_return() -> an
     cluster.finish()
 }
 
-mod from_232a3e8 {
+mod from_268dc24 {
     use integration_tests::cluster::{READY_DEADLINE, find_binary, released_binary};
 
     use super::*;
@@ -30,7 +30,7 @@ mod from_232a3e8 {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_dead_spare_does_not_block_an_upgrade_and_an_old_release_is_named()
     -> anyhow::Result<()> {
-        let old = released_binary("kvnode", "232a3e8")?;
+        let old = released_binary("kvnode", "268dc24")?;
         let new = find_binary("kvnode", "KVNODE")?;
         let options = ClusterOptions { binary: Some(old.clone()), ..ClusterOptions::default() };
         let mut cluster = Cluster::start(options).await?;
@@ -42,7 +42,7 @@ mod from_232a3e8 {
             cluster.node(node).set_binary(&new);
             cluster.restart(node).await?;
         }
-        eventually(&cluster, "upgrade finish --yes", 0, "17 -> ").await?;
+        eventually(&cluster, "upgrade finish --yes", 0, "18 -> ").await?;
 
         cluster.node(1).kill()?;
         cluster.node(1).wipe()?;

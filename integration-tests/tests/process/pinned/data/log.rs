@@ -1,10 +1,11 @@
-//! The patches and series in a release's Raft logs still apply to the same state.
+//! The patches, series and bounded increments in a release's Raft logs still apply to the same state.
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::READY_DEADLINE;
 use integration_tests::plans::kvctl_ok;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Request, Wire};
+use kvapi::paths::encode_key64;
 use kvcore::partition::{Action, Command, EntryPayload};
 use raft::eraftpb::EntryType;
 use storage::{StoppedStore, WalScope};
@@ -47,6 +48,22 @@ pub(in crate::pinned) async fn check_missed_entries(release: Release) -> anyhow:
     finish_join(&cluster).await?;
     kvctl_ok(&cluster, &["scrub"]).await?;
     cluster.finish()
+}
+
+/// Checks that n3 lacks a bounded increment that succeeds and another that is out of bounds.
+/// [`check_missed_entries`] checks the value that n3 computes from them.
+pub(in crate::pinned) fn check_bounded_increments(release: Release) -> anyhow::Result<()> {
+    let fixture = Fixture::unpack(release)?;
+
+    let missed = missed_commands(&fixture.open("n1")?, &fixture.open("n3")?)?;
+    let bounded = missed.iter().flat_map(Command::writes).filter(|it| it.is_bounded()).count();
+    ensure!(bounded == 2, "the logs have {bounded} bounded increments");
+
+    // The counter was 5, and each increment subtracts 3.
+    let stock = encode_key64(b"bounded/stock");
+    let stock = fixture.expected.keys_in_log.iter().find(|key| key.key_b64 == stock);
+    ensure!(stock.context("the fixture has no counter")?.value_b64 == encode_key64(b"2"));
+    Ok(())
 }
 
 /// Returns the commands in the logs of `ahead` that `behind` has not applied.

@@ -14,18 +14,18 @@ use crate::clock::Clock;
 /// What the release reported during the join.
 #[derive(Deserialize)]
 pub(super) struct Placement {
-    ring: RingSnapshot,
+    pub ring: RingSnapshot,
     balanced_by: Vec<Measure>,
     /// Oldest first.
-    plans: Vec<Plan>,
+    pub plans: Vec<Plan>,
 }
 
 #[derive(Debug, PartialEq, Deserialize)]
-struct Plan {
-    id: u64,
-    phase: PlanPhase,
-    epoch: Option<Epoch>,
-    changes: Vec<String>,
+pub(super) struct Plan {
+    pub id: u64,
+    pub phase: PlanPhase,
+    pub epoch: Option<Epoch>,
+    pub changes: Vec<String>,
 }
 
 /// Compares the ring and the plans with the release's. The next ring must keep the replication
@@ -55,8 +55,8 @@ pub(in crate::pinned) async fn check_placement(release: Release) -> anyhow::Resu
 }
 
 /// Returns the plans, oldest first.
-async fn list_plans(cluster: &Cluster) -> anyhow::Result<Vec<Plan>> {
-    let mut records = plans(cluster, 0).await?;
+pub(super) async fn list_plans(cluster: &Cluster) -> anyhow::Result<Vec<Plan>> {
+    let mut records = plans(cluster, cluster.running()[0]).await?;
     records.sort_by_key(|record| record.id);
 
     let listed = records.into_iter().map(|record| Plan {
