@@ -196,7 +196,7 @@ mod from_268dc24 {
     use anyhow::ensure;
     use integration_tests::cluster::{find_binary, released_binary};
 
-    use super::Clusters;
+    use super::{Clusters, STEP};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn either_version_completes_the_comparison_of_the_other() -> anyhow::Result<()> {
@@ -204,9 +204,10 @@ mod from_268dc24 {
         let new = find_binary("kvctl", "KVCTL")?;
         for (first, second) in [(&old, &new), (&new, &old)] {
             let clusters = Clusters::start(32).await?;
-            clusters.interrupt(first).await?;
+            let written = clusters.interrupt(first).await?;
             let (_, skipped) = clusters.resume(second).await?;
-            ensure!(skipped.is_empty(), "{skipped:?} were not compared");
+            let reread: Vec<_> = written.difference(&skipped).collect();
+            ensure!(reread.len() <= STEP, "{reread:?} of {written:?} were read again");
 
             // Both versions understand the token of a finished comparison.
             let cut_over =
