@@ -192,21 +192,22 @@ async fn a_second_mirror_takes_over_the_position_of_a_busy_one() -> anyhow::Resu
     clusters.finish()
 }
 
-mod from_232a3e8 {
+mod from_268dc24 {
     use anyhow::ensure;
     use integration_tests::cluster::{find_binary, released_binary};
 
-    use super::Clusters;
+    use super::{Clusters, STEP};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn either_version_completes_the_comparison_of_the_other() -> anyhow::Result<()> {
-        let old = released_binary("kvctl", "232a3e8")?;
+        let old = released_binary("kvctl", "268dc24")?;
         let new = find_binary("kvctl", "KVCTL")?;
         for (first, second) in [(&old, &new), (&new, &old)] {
             let clusters = Clusters::start(32).await?;
-            clusters.interrupt(first).await?;
+            let written = clusters.interrupt(first).await?;
             let (_, skipped) = clusters.resume(second).await?;
-            ensure!(skipped.is_empty(), "{skipped:?} were not compared");
+            let reread: Vec<_> = written.difference(&skipped).collect();
+            ensure!(reread.len() <= STEP, "{reread:?} of {written:?} were read again");
 
             // Both versions understand the token of a finished comparison.
             let cut_over =
