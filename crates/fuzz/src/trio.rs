@@ -157,7 +157,7 @@ fn execute(store: &MemoryStore, effect: Effect<()>) -> Option<Event<()>> {
         Effect::BuildSnapshot { group } => {
             Some(Event::SnapshotBuilt { group, snapshot: snapshot(store, group).map(Box::new) })
         }
-        Effect::ReceiveSnapshot { group, manifest: _, generation } => {
+        Effect::ReceiveSnapshot { group, generation, .. } => {
             Some(Event::SnapshotReceived { group, generation, outcome: Ok(()) })
         }
         effect => store.execute(effect),

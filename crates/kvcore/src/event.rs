@@ -152,6 +152,8 @@ pub enum Event<R> {
     /// Part of a replica's data could not be read.
     DataUnreadable {
         group: GroupId,
+        /// The generation that was read, which may have been replaced since. `None` is the current one.
+        generation: Option<Generation>,
         /// The store's error message.
         reason: String,
     },
@@ -239,6 +241,8 @@ pub enum Effect<R> {
         manifest: SnapshotManifest,
         /// The generation to install the snapshot into.
         generation: Generation,
+        /// Whether the snapshot replaces damaged data. It may then use half of the disk reserve.
+        is_repair: bool,
     },
     /// Fills a generation from the rows that this and other replicas can read, then reports
     /// [`Event::RebuildEnded`]. Sweeping the generation cancels it.

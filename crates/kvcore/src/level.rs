@@ -246,6 +246,8 @@ impl Level {
     /// Redis has `SET IFEQ`, `DELIFEQ` and `HSCAN NOVALUES`.
     pub const VALKEY_COMMANDS: Self = Self(18);
 
+    /// A store records up to which sequence number it has written rows again.
+    pub const RECORDED_REWRITES: Self = Self(19);
     /// A replica records that it needs a snapshot, and a comparison's verdict is logged.
     pub const VERDICTS: Self = Self(19);
 

@@ -189,7 +189,8 @@ fn read_meta(database: &Database) -> Result<Meta, StorageError> {
             MetaKey::Identity
             | MetaKey::SnapshotId
             | MetaKey::AcceptedView
-            | MetaKey::FileAges(_) => {}
+            | MetaKey::FileAges(_)
+            | MetaKey::Rewrites => {}
             MetaKey::Cluster => meta.cluster = Some(Arc::new(codec::decode(&key, &value)?)),
             MetaKey::ClusterChange(_) => {
                 let change: ViewChange = codec::decode(&key, &value)?;

@@ -165,6 +165,9 @@ impl Database {
         };
         database.restore_small_files();
         database.verify_file_sizes();
+        if !database.damaged_files().is_empty() {
+            database.publish_damage();
+        }
         database.measure_blobs();
         let mut boot = boot::collect(&database).map_err(bad_value)?;
         if boot.view.is_none() {

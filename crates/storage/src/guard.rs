@@ -91,6 +91,12 @@ impl DiskGuard {
         Ok(self.free_space() == FreeSpace::Enough && free >= self.reserve.saturating_add(bytes))
     }
 
+    /// Like [`DiskGuard::has_space_for`], but half of the reserve may be used. Until a damaged replica
+    /// is repaired, its garbage cannot be reclaimed.
+    pub fn has_space_for_repair(&self, bytes: u64) -> io::Result<bool> {
+        Ok(self.space()?.available >= (self.reserve / 2).saturating_add(bytes))
+    }
+
     /// Queries the file system for its current space.
     pub fn space(&self) -> io::Result<DiskSpace> {
         let status = rustix::fs::statvfs(&self.path)?;

@@ -5,6 +5,7 @@
 #include <memory>
 #include <set>
 #include <string>
+#include <vector>
 
 #include "db/blob/blob_fetcher.h"
 #include "db/db_impl/db_impl.h"
@@ -35,7 +36,7 @@ struct ringkv_bytes_t {
   size_t size;
 };
 struct ringkv_file_t {
-  uint64_t number, bytes, first_sequence, last_sequence;
+  uint64_t number, bytes, first_sequence, last_sequence, level, oldest_blob;
   ringkv_bytes_t first_key, last_key, checksum;
   bool is_blob;
 };
@@ -227,13 +228,14 @@ extern "C" void ringkv_visit_files(rocksdb_t* db, rocksdb_column_family_handle_t
     for (const auto& table : level.files) {
       ringkv_file_t file{table.file_number,        table.size,
                          table.smallest_seqno,     table.largest_seqno,
+                         uint64_t(level.level),    table.oldest_blob_file_number,
                          Bytes(table.smallestkey), Bytes(table.largestkey),
                          Bytes(table.file_checksum), false};
       visit(state, &file);
     }
   }
   for (const auto& blob : metadata.blob_files) {
-    ringkv_file_t file{blob.blob_file_number, blob.blob_file_size, 0, 0, {}, {}, Bytes(blob.checksum_value), true};
+    ringkv_file_t file{blob.blob_file_number, blob.blob_file_size, 0, 0, 0, 0, {}, {}, Bytes(blob.checksum_value), true};
     visit(state, &file);
   }
 }
@@ -356,6 +358,64 @@ extern "C" char* ringkv_remove_table(rocksdb_t* db, rocksdb_column_family_handle
     status = impl->GetVersionSet()->LogAndApply(data, ReadOptions(), WriteOptions(), &edit, impl->mutex(), nullptr);
     if (status.ok()) data->InstallSuperVersion(&context, impl->mutex());
     file->being_compacted = false;
+    version->Unref();
+  }
+  context.Clean();
+  return ErrorOf(status);
+}
+
+extern "C" char* ringkv_merge_tables(rocksdb_t* db, rocksdb_column_family_handle_t* family, const uint64_t* numbers,
+                                     size_t count, int level, uint64_t file_bytes) {
+  std::vector<std::string> names;
+  for (size_t index = 0; index < count; index++) names.push_back(MakeTableFileName(numbers[index]));
+
+  CompactionOptions options;
+  options.output_file_size_limit = file_bytes;
+  return ErrorOf(db->rep->CompactFiles(options, family->rep, names, level));
+}
+
+// Makes the manifest edit of a trivial move, which RocksDB itself makes only downwards.
+extern "C" char* ringkv_move_tables(rocksdb_t* db, rocksdb_column_family_handle_t* family, const uint64_t* numbers,
+                                    size_t count, int level) {
+  DBImpl* impl = Impl(db);
+  ColumnFamilyData* data = Family(family);
+  SuperVersionContext context(true);
+  Status status;
+  {
+    InstrumentedMutexLock lock(impl->mutex());
+    if (!data->GetLatestMutableCFOptions().disable_auto_compactions ||
+        data->compaction_picker()->IsCompactionInProgress()) {
+      return ErrorOf(Status::Busy("a compaction may write to the level"));
+    }
+
+    Version* version = data->current();
+    VersionStorageInfo* files = version->storage_info();
+    std::vector<FileMetaData*> moved;
+    VersionEdit edit;
+    edit.SetColumnFamily(data->GetID());
+    for (size_t index = 0; index < count; index++) {
+      const uint64_t number = numbers[index];
+      FileMetaData* file = files->GetFileMetaDataByNumber(number);
+      if (file == nullptr || file->being_compacted) return ErrorOf(Status::Busy("a file is being replaced"));
+
+      const Slice first = file->smallest.user_key(), last = file->largest.user_key();
+      if (files->OverlapInLevel(level, &first, &last)) return ErrorOf(Status::Busy("the level has changed"));
+
+      edit.DeleteFile(files->GetFileLocation(number).GetLevel(), number);
+      edit.AddFile(level, number, file->fd.GetPathId(), file->fd.GetFileSize(), file->smallest, file->largest,
+                   file->fd.smallest_seqno, file->fd.largest_seqno, file->marked_for_compaction, file->temperature,
+                   file->oldest_blob_file_number, file->oldest_ancester_time, file->file_creation_time,
+                   file->epoch_number, file->file_checksum, file->file_checksum_func_name, file->unique_id,
+                   file->compensated_range_deletion_size, file->tail_size, file->user_defined_timestamps_persisted,
+                   file->min_timestamp, file->max_timestamp, file->file_open_metadata);
+      moved.push_back(file);
+    }
+
+    for (FileMetaData* file : moved) file->being_compacted = true;
+    version->Ref();
+    status = impl->GetVersionSet()->LogAndApply(data, ReadOptions(), WriteOptions(), &edit, impl->mutex(), nullptr);
+    if (status.ok()) data->InstallSuperVersion(&context, impl->mutex());
+    for (FileMetaData* file : moved) file->being_compacted = false;
     version->Unref();
   }
   context.Clean();

@@ -2,7 +2,7 @@
 
 #![expect(unsafe_code, reason = "the wrapper has no calls for single files")]
 
-use std::ffi::{CStr, CString, c_char, c_void};
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::fmt;
 use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
@@ -15,6 +15,7 @@ use thiserror::Error;
 
 use super::database::Database;
 use super::keys::{Family, KeyRange};
+use super::options::FILE_BYTES;
 
 /// The name of a table or blob file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,6 +60,9 @@ pub(crate) struct LiveFile {
     /// replace a write's number with 0.
     pub first_sequence: u64,
     pub last_sequence: u64,
+    pub level: usize,
+    /// The oldest blob file that a table file refers to.
+    pub oldest_blob: Option<u64>,
     /// Empty for a blob file.
     pub first_key: Vec<u8>,
     pub last_key: Vec<u8>,
@@ -128,6 +132,8 @@ struct RawFile {
     bytes: u64,
     first_sequence: u64,
     last_sequence: u64,
+    level: u64,
+    oldest_blob: u64,
     first_key: RawBytes,
     last_key: RawBytes,
     checksum: RawBytes,
@@ -182,6 +188,21 @@ unsafe extern "C" {
         visit: VisitKeys,
     ) -> *mut c_char;
     fn ringkv_remove_table(db: Store, family: FamilyHandle, number: u64) -> *mut c_char;
+    fn ringkv_merge_tables(
+        db: Store,
+        family: FamilyHandle,
+        numbers: *const u64,
+        count: usize,
+        level: c_int,
+        file_bytes: u64,
+    ) -> *mut c_char;
+    fn ringkv_move_tables(
+        db: Store,
+        family: FamilyHandle,
+        numbers: *const u64,
+        count: usize,
+        level: c_int,
+    ) -> *mut c_char;
     fn ringkv_rewrite_manifest(db: Store) -> *mut c_char;
     fn ringkv_logs(db: Store) -> Logs;
 }
@@ -218,7 +239,8 @@ pub(crate) fn first_key(table: &Path) -> Result<Option<Vec<u8>>, EngineError> {
 pub(crate) struct Files<'a>(pub &'a DB);
 
 impl Files<'_> {
-    /// Lists the table and blob files in use. RocksDB does that under its mutex.
+    /// Lists the table and blob files in use. RocksDB does that under its mutex. The files of level 0
+    /// are listed newest first, those of the other levels by key, and blob files oldest first.
     pub fn live(&self) -> Vec<LiveFile> {
         unsafe extern "C" fn add(state: *mut c_void, raw: *const RawFile) {
             // SAFETY: `state` is the pair that is passed below, and the file's bytes are valid
@@ -233,6 +255,8 @@ impl Files<'_> {
                     bytes: raw.bytes,
                     first_sequence: raw.first_sequence,
                     last_sequence: raw.last_sequence,
+                    level: raw.level as usize,
+                    oldest_blob: (raw.oldest_blob > 0).then_some(raw.oldest_blob),
                     first_key: raw.first_key.get().to_vec(),
                     last_key: raw.last_key.get().to_vec(),
                     checksum: raw.checksum.get().try_into().ok().map(u32::from_be_bytes),
@@ -341,6 +365,47 @@ impl Database {
         let family = self.family(table.family).inner();
         // SAFETY: the store and its column family are open.
         unsafe { result(ringkv_remove_table(self.raw(), family, table.name.number())) }
+    }
+
+    /// Compacts table files into a level, together with the files there that overlap them. Blocks until
+    /// done.
+    pub(crate) fn merge_tables(
+        &self,
+        family: Family,
+        numbers: &[u64],
+        level: usize,
+    ) -> Result<(), EngineError> {
+        let family = self.family(family).inner();
+        let level = c_int::try_from(level).expect("there are few levels");
+        let count = numbers.len();
+        // SAFETY: the store and its column family are open. The numbers outlive the call.
+        unsafe {
+            result(ringkv_merge_tables(
+                self.raw(),
+                family,
+                numbers.as_ptr(),
+                count,
+                level,
+                FILE_BYTES,
+            ))
+        }
+    }
+
+    /// Moves table files to another level, without reading them. Fails if they overlap a file there, or
+    /// if a compaction may run. The caller ensures that reads still find the newest versions first.
+    pub(crate) fn move_tables(
+        &self,
+        family: Family,
+        numbers: &[u64],
+        level: usize,
+    ) -> Result<(), EngineError> {
+        // An ingestion could choose the same level.
+        let _incoming = self.incoming_lock();
+        let family = self.family(family).inner();
+        let level = c_int::try_from(level).expect("there are few levels");
+        let count = numbers.len();
+        // SAFETY: the store and its column family are open. The numbers outlive the call.
+        unsafe { result(ringkv_move_tables(self.raw(), family, numbers.as_ptr(), count, level)) }
     }
 
     /// Writes a new manifest and `CURRENT` from the state in memory.

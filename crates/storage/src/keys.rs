@@ -63,6 +63,8 @@ pub const VIEW: &[u8] = b"v";
 pub const ELECTION_TIMEOUT: &[u8] = b"e";
 /// `meta`: a recent reading of the cluster's time.
 pub const TIME: &[u8] = b"w";
+/// `meta`: up to which sequence numbers rows were written again.
+pub const REWRITES: &[u8] = b"o";
 
 /// Sorts after [`CLUSTER`], so that a scan of `meta` reads the state before its changes.
 const TAG_CLUSTER_CHANGE: u8 = b'd';
@@ -264,6 +266,8 @@ pub enum MetaKey {
     Time,
     /// The replicas' applied indexes when the data files up to this number existed.
     FileAges(u64),
+    /// Up to which sequence numbers rows were written again.
+    Rewrites,
     /// The record of a group's replica.
     Replica(GroupId),
     /// The progress of a group's replica.
@@ -296,6 +300,7 @@ pub fn parse_meta(bytes: &[u8]) -> Option<MetaKey> {
         (_, 0) if bytes == VIEW => Some(MetaKey::View),
         (_, 0) if bytes == ELECTION_TIMEOUT => Some(MetaKey::ElectionTimeout),
         (_, 0) if bytes == TIME => Some(MetaKey::Time),
+        (_, 0) if bytes == REWRITES => Some(MetaKey::Rewrites),
         _ => None,
     }
 }

@@ -65,7 +65,7 @@ impl Default for StorageSettings {
 }
 
 /// Size of the files that compactions write.
-const FILE_BYTES: u64 = 32 << 20;
+pub(super) const FILE_BYTES: u64 = 32 << 20;
 
 /// Size of the level that level 0 is compacted into.
 pub(super) const BASE_LEVEL_BYTES: u64 = 8 * FILE_BYTES;

@@ -65,8 +65,8 @@ impl Database {
             immutable,
             MEMTABLES_MAX as u64 / 2,
         ));
-        if self.has_damage() {
-            // Compactions are off, so waiting for them would not help.
+        if Family::ALL.into_iter().any(|family| self.is_fenced(family)) {
+            // No compaction can pay the debt that a damaged file holds back.
             return memtables;
         }
         let level0 = max_over_families("rocksdb.num-files-at-level0").unwrap_or(0);

@@ -92,6 +92,13 @@ impl ReadPoint {
         Self { snapshot, database: database.clone(), mark }
     }
 
+    /// Returns whether this read point has kept a damaged file on disk for too long. A holder that
+    /// could keep it for hours should drop it.
+    #[must_use]
+    pub fn delays_repair(&self) -> bool {
+        self.database.overdue_readers().is_some_and(|mark| self.mark < mark)
+    }
+
     pub(super) fn database(&self) -> &Database {
         &self.database
     }

@@ -268,7 +268,11 @@ impl StoppedStore {
         query: &RowQuery,
     ) -> Result<Page, ReadRowsError> {
         let files = Files(&self.db);
-        let ages = Ages::load(files)?;
+        let mut ages = Ages::load(files)?;
+        if self.has_unknown_losses || self.salvage.as_ref().is_some_and(|it| it.has_holes) {
+            ages.distrust_rewrite_record();
+        }
+
         let reader = RowReader {
             files,
             snapshot: &self.db.snapshot(),

@@ -74,9 +74,8 @@ impl Database {
         let leftover_max = if self.has_blobs() { 0 } else { LEFTOVER_BYTES_MAX };
         reclaimable
             .retain(|deleted| self.table_bytes(deleted.family, &deleted.range) > leftover_max);
-        let is_undamaged = !self.has_damage();
         for joined in self.joined(reclaimable) {
-            if is_undamaged && should_continue() {
+            if should_continue() {
                 // Whole log files must not be dropped: a later replica of the group may have
                 // written to the range.
                 self.compact(joined.family, &joined.span, None);
@@ -241,7 +240,7 @@ impl Database {
         // Only a compaction records which blobs became garbage, so with blobs, files are dropped
         // only if one may be damaged.
         let has_blobs = self.has_blobs();
-        if !is_pinned && (!has_blobs || self.has_damage()) {
+        if !is_pinned && (!has_blobs || self.may_be_damaged(range)) {
             if has_blobs {
                 self.rewrite_blobs_later();
             }

@@ -41,7 +41,8 @@ impl World {
         let is_damaged = disk.is_damaged(partition);
         if is_damaged {
             let reason = "checksum mismatch".to_owned();
-            self.deliver(number, Event::DataUnreadable { group, reason });
+            let generation = Some(generation);
+            self.deliver(number, Event::DataUnreadable { group, generation, reason });
         }
 
         self.cancel_digest(number, group);

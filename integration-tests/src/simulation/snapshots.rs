@@ -74,7 +74,7 @@ impl World {
 
         if is_damaged {
             let reason = "checksum mismatch".to_owned();
-            self.deliver(number, Event::DataUnreadable { group, reason });
+            self.deliver(number, Event::DataUnreadable { group, generation: None, reason });
         }
         let built = match snapshot {
             Some((built, rows)) => {

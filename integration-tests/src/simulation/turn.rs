@@ -171,7 +171,7 @@ impl World {
             Effect::DropSnapshot { group: _, manifest } => {
                 self.nodes[number].disk.snapshot_files.remove(&manifest.id);
             }
-            Effect::ReceiveSnapshot { group, manifest, generation } => {
+            Effect::ReceiveSnapshot { group, manifest, generation, is_repair: _ } => {
                 self.start_transfer(number, group, manifest, generation);
             }
             Effect::Rebuild(task) => self.start_rebuild(number, *task),
@@ -431,7 +431,7 @@ impl World {
 /// Returns the groups whose damage is reported to the core in the next turn.
 fn reported_unreadable(inbox: &[Event<u64>]) -> Vec<GroupId> {
     let group = |event: &Event<u64>| match event {
-        Event::DataUnreadable { group, reason: _ } => Some(*group),
+        Event::DataUnreadable { group, .. } => Some(*group),
         _ => None,
     };
     inbox.iter().filter_map(group).collect()

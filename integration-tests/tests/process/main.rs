@@ -58,6 +58,7 @@ mod kill_matrix;
 mod larger_than_memory;
 mod leader_failover;
 mod linearizable;
+mod local_damage;
 mod logs;
 mod mirror;
 mod mistakes;

@@ -74,6 +74,22 @@ impl KeptCuts {
         Some((Arc::clone(kept.points.get(&partition)?), Arc::clone(&kept.lease)))
     }
 
+    /// Takes a partition out of the cuts that keep this read point for it.
+    pub(crate) fn forget(&self, partition: PartitionId, point: &Arc<ReadPoint>) {
+        for kept in self.lock().cuts.values_mut() {
+            if kept.points.get(&partition).is_some_and(|it| Arc::ptr_eq(it, point)) {
+                kept.points.remove(&partition);
+            }
+        }
+    }
+
+    /// Returns the cuts that have kept a damaged file on disk for too long.
+    pub(crate) fn delaying_repair(&self) -> Vec<CutId> {
+        let state = self.lock();
+        let is_delaying = |kept: &KeptCut| kept.points.values().any(|point| point.delays_repair());
+        state.cuts.iter().filter(|(_, kept)| is_delaying(kept)).map(|(cut, _)| *cut).collect()
+    }
+
     /// Returns a lease for a read without a cut.
     pub(crate) fn new_lease(&self) -> Arc<SpaceLease> {
         add_lease(&mut self.lock().leases)

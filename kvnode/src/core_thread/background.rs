@@ -255,7 +255,7 @@ impl WorkerContext {
         self.poll(jobs, || {
             for (partition, reason) in compactor.step(Instant::now()) {
                 let group = GroupId::of_partition(partition);
-                self.core.deliver_blocking(Event::DataUnreadable { group, reason });
+                self.report_unreadable(group, None, reason);
             }
         });
     }
@@ -328,10 +328,12 @@ impl WorkerContext {
             Ok((due, next_ms)) => {
                 self.core.deliver_blocking(Event::ExpiredFound { group, due, next_ms })
             }
-            Err(error) => {
-                self.core.deliver_blocking(Event::DataUnreadable { group, reason: chain(&error) })
-            }
+            Err(error) => self.report_unreadable(group, Some(generation), chain(&error)),
         }
+    }
+
+    fn report_unreadable(&self, group: GroupId, generation: Option<Generation>, reason: String) {
+        self.core.deliver_blocking(Event::DataUnreadable { group, generation, reason });
     }
 
     /// Computes a digest. Corrupt data fails this replica's verification but does not stop the
@@ -369,7 +371,7 @@ impl WorkerContext {
                     Err(error) => {
                         let reason = chain(&error);
                         if !self.database.is_damage_elsewhere(&reason, (partition, generation)) {
-                            self.core.deliver_blocking(Event::DataUnreadable { group, reason });
+                            self.report_unreadable(group, Some(generation), reason);
                         }
                         None
                     }
@@ -404,8 +406,7 @@ impl WorkerContext {
                 if let BuildError::Storage(error) = &error
                     && !error.is_out_of_space()
                 {
-                    self.core
-                        .deliver_blocking(Event::DataUnreadable { group, reason: chain(error) });
+                    self.report_unreadable(group, None, chain(error));
                 }
                 self.log_build_result(group, Some(&chain(&error)));
                 None

@@ -28,7 +28,7 @@ use crate::observability::alarms::Alarms;
 use crate::observability::log_once::LogOnce;
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::clock;
-use crate::snapshot::{SnapshotReceiver, TransferControl};
+use crate::snapshot::{Allowance, SnapshotReceiver, TransferControl};
 use crate::transport::Peers;
 use crate::view::ViewHandle;
 
@@ -160,8 +160,9 @@ impl Executor {
             Effect::DropSnapshot { group: _, manifest } => {
                 self.background.start(Job::DropSnapshot { id: manifest.id });
             }
-            Effect::ReceiveSnapshot { group, manifest, generation } => {
-                self.snapshots.receive(group, manifest, generation);
+            Effect::ReceiveSnapshot { group, manifest, generation, is_repair } => {
+                let allowance = if is_repair { Allowance::Repair } else { Allowance::Ordinary };
+                self.snapshots.receive(group, manifest, generation, allowance);
             }
             Effect::Rebuild(task) => self.snapshots.rebuild(*task),
             Effect::SweepGeneration { partition, generation } => {

@@ -76,6 +76,10 @@ pub(super) async fn watch_disk(
                 drop_cuts(&cuts, DiskSample { free_bytes, headroom, written_bytes });
             }
 
+            if database.is_repair_delayed() {
+                release_damaged_files(&cuts, &snapshots);
+            }
+
             if database.is_short_of_space() {
                 drop_idle_snapshots(&snapshots, free_space, headroom);
             }
@@ -116,6 +120,17 @@ fn drop_cuts(cuts: &KeptCuts, disk: DiskSample) {
         cuts.release(cut);
         tracing::warn!(%cut, "dropped the cut of a backup, because {reason}");
     }
+}
+
+/// Drops the cuts and the idle snapshots that keep a damaged file from being removed.
+fn release_damaged_files(cuts: &KeptCuts, snapshots: &Snapshots) {
+    for cut in cuts.delaying_repair() {
+        cuts.release(cut);
+        tracing::warn!(%cut, "dropped the cut of a backup, because it keeps a damaged file");
+    }
+
+    let dropped = snapshots.discard_delaying_repair(Instant::now());
+    counter!("ringkv_snapshots_dropped_total").increment(dropped as u64);
 }
 
 fn drop_idle_snapshots(snapshots: &Snapshots, free_space: FreeSpace, headroom: DiskHeadroom) {

@@ -128,7 +128,7 @@ impl LocalStore {
         let database = self.database.clone();
         let read = move || database.read_point().replica(GroupId::of_partition(partition));
         let read = tokio::task::spawn_blocking(read).await.map_err(|_| Rejection::ShuttingDown)?;
-        let replica = read.map_err(|error| self.read_failed(partition, &error))?;
+        let replica = read.map_err(|error| self.read_failed(partition, None, &error))?;
 
         // The replica may have been removed or replaced since it applied the command.
         let replica = replica.filter(|(_, progress)| progress.state.version >= retention.since);
@@ -341,7 +341,7 @@ impl LocalStore {
                 }
                 Ok(Found::Truncated) => found.truncated.push(partition),
                 Err(error) => {
-                    self.read_failed(partition, &error);
+                    self.read_failed(partition, Some(generation), &error);
                     found.unserved.push(partition);
                 }
             }

@@ -106,6 +106,7 @@ impl LocalStore {
         partition: PartitionId,
         read: impl FnOnce(&ReadPoint) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, Rejection> {
+        let generation = self.generation(partition);
         let read = async {
             let database = self.database.clone();
             let _permit = self.disk_read_permit(0).await;
@@ -114,7 +115,7 @@ impl LocalStore {
         match self.unless_reads_hang(partition, read).await? {
             Ok(Ok(found)) => Ok(found),
             Ok(Err(error)) if error.is_timeout() => Err(Rejection::DeadlineExceeded),
-            Ok(Err(error)) => Err(self.read_failed(partition, &error)),
+            Ok(Err(error)) => Err(self.read_failed(partition, generation, &error)),
             Err(interrupted) => Err(Rejection::Storage { reason: interrupted.to_string() }),
         }
     }

@@ -47,6 +47,7 @@ impl LocalStore {
             return times;
         }
 
+        let generations: Vec<_> = locked.iter().map(|(_, it, ..)| self.generation(*it)).collect();
         let database = self.database.clone();
         let _permit = self.disk_read_permit(0).await;
         let list = move || {
@@ -59,10 +60,10 @@ impl LocalStore {
         };
 
         let listed = tokio::task::spawn_blocking(list).await.unwrap_or_default();
-        for (index, partition, time) in listed {
+        for ((index, partition, time), generation) in listed.into_iter().zip(generations) {
             match time {
                 Ok(time) => times[index] = Some(time),
-                Err(error) => drop(self.read_failed(partition, &error)),
+                Err(error) => drop(self.read_failed(partition, generation, &error)),
             }
         }
         times

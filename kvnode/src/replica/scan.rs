@@ -117,7 +117,8 @@ impl LocalStore {
                 if error.is_timeout() {
                     return Err(Rejection::DeadlineExceeded);
                 }
-                self.read_failed(*partition, error);
+                let part = parts.iter().find(|part| part.partition == *partition);
+                self.read_failed(*partition, part.map(|part| part.generation), error);
                 lost.insert(*partition);
             }
 

@@ -128,7 +128,7 @@ impl Store for LocalStore {
         match self.database.get_cached(partition, generation, key) {
             Ok(CacheLookup::Hit(row)) => Ok(Cached::Hit(row)),
             Ok(CacheLookup::NotInMemory) => Ok(Cached::Miss),
-            Err(error) => Err(self.read_failed(partition, &error)),
+            Err(error) => Err(self.read_failed(partition, Some(generation), &error)),
         }
     }
 
@@ -140,7 +140,7 @@ impl Store for LocalStore {
         let Replica { partition, generation, .. } = *replica;
         let value = self.read_row(partition, generation.system(), &row).await?;
         decode_system_row((partition, generation), &row, value)
-            .map_err(|error| self.read_failed(partition, &error))
+            .map_err(|error| self.read_failed(partition, Some(generation), &error))
     }
 
     async fn read_point(&self, _: &Replica) -> ReadPoint {

@@ -188,7 +188,9 @@ impl SnapshotRows<'_> {
     }
 
     fn failed(&self, error: &StorageError) -> QueryError {
-        QueryError::Rejected(self.store.read_failed(self.query.replica.partition, error))
+        let replica = &self.query.replica;
+        let generation = Some(replica.generation);
+        QueryError::Rejected(self.store.read_failed(replica.partition, generation, error))
     }
 }
 

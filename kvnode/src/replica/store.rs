@@ -14,7 +14,7 @@ use kvcore::partition::{Command, WriteOutcome};
 use kvcore::read_gate::{ReadGate, ReadTicket};
 use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Rejection, Reply};
 use placement::{NodeId, PartitionId};
-use storage::{CacheLookup, Database, StorageError, chain};
+use storage::{CacheLookup, Database, ReadPoint, StorageError, chain};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout_at;
 
@@ -322,7 +322,7 @@ impl LocalStore {
         key: &Bytes,
     ) -> Result<Option<Bytes>, Rejection> {
         let cached = self.database.get_cached(partition, generation, key);
-        match cached.map_err(|error| self.read_failed(partition, &error))? {
+        match cached.map_err(|error| self.read_failed(partition, Some(generation), &error))? {
             CacheLookup::Hit(row) => Ok(row),
             CacheLookup::NotInMemory => self.read_disk(partition, generation, key).await,
         }
@@ -350,7 +350,9 @@ impl LocalStore {
             tokio::task::spawn_blocking(read).await
         };
         match Box::pin(self.unless_reads_hang(partition, read)).await? {
-            Ok((read, _permit)) => read.map_err(|error| self.read_failed(partition, &error)),
+            Ok((read, _permit)) => {
+                read.map_err(|error| self.read_failed(partition, Some(generation), &error))
+            }
             Err(interrupted) => Err(Rejection::Storage { reason: interrupted.to_string() }),
         }
     }
@@ -370,15 +372,45 @@ impl LocalStore {
         u32::try_from(permits.clamp(1, permits_total / 2)).expect("there are few permits")
     }
 
-    /// Logs a failed read, reports it to the core, and returns the rejection.
-    pub(crate) fn read_failed(&self, partition: PartitionId, error: &StorageError) -> Rejection {
+    /// Logs a failed read, reports it to the core, and returns the rejection. `generation` is the one
+    /// that was read. It is `None` if the read needed only the replica's state.
+    pub(crate) fn read_failed(
+        &self,
+        partition: PartitionId,
+        generation: Option<Generation>,
+        error: &StorageError,
+    ) -> Rejection {
         let reason = error.to_string();
         if self.counters.failures.failed(partition, &reason) {
             tracing::error!(%partition, "a read failed: {reason}");
         }
-        let group = GroupId::of_partition(partition);
-        self.core.try_deliver(Event::DataUnreadable { group, reason: chain(error) });
+
+        let cause = chain(error);
+        if !self.database.is_damage_obsolete(&cause) {
+            let group = GroupId::of_partition(partition);
+            self.core.try_deliver(Event::DataUnreadable { group, generation, reason: cause });
+        }
         Rejection::Storage { reason }
+    }
+
+    /// Like [`LocalStore::read_failed`], for a read point that a cut may keep. No repair makes a
+    /// replaced generation readable, so the cut loses the partition. Its backup then reads another
+    /// replica, or takes a new cut.
+    pub(crate) fn backup_read_failed(
+        &self,
+        point: &Arc<ReadPoint>,
+        (partition, generation): (PartitionId, Generation),
+        error: &StorageError,
+    ) {
+        self.read_failed(partition, Some(generation), error);
+        if self.generation(partition) != Some(generation) {
+            self.core.cuts().forget(partition, point);
+        }
+    }
+
+    /// Returns the current generation of a partition's local replica.
+    pub(super) fn generation(&self, partition: PartitionId) -> Option<Generation> {
+        self.replica(partition).map(|replica| replica.gate.generation())
     }
 }
 

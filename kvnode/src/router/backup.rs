@@ -111,7 +111,7 @@ impl Router {
         let opened = match opened {
             Ok(opened) => opened,
             Err(error) => {
-                self.store.read_failed(partition, &error);
+                self.store.read_failed(partition, None, &error);
                 return Err(unreadable(error.to_string()));
             }
         };
@@ -344,7 +344,7 @@ impl Reader {
             let _abort = AbortOnPanic("a thread that reads a partition");
             let _read_permit = read_permit;
             if let Err(error) = self.read() {
-                self.store.read_failed(partition, &error);
+                self.store.backup_read_failed(&self.point, (partition, self.generation), &error);
             }
         });
         started.map(drop)
@@ -401,6 +401,10 @@ impl Reader {
 
             if chunk.len() < CHUNK_BYTES && sent_at.elapsed() < KEEPALIVE_INTERVAL {
                 return ControlFlow::Continue(());
+            }
+            if point.delays_repair() {
+                tracing::warn!(%partition, "stopped a backup's read, because it keeps a damaged file");
+                return ControlFlow::Break(());
             }
             if chunk.is_empty() {
                 backup_format::encode_keepalive(&mut chunk);

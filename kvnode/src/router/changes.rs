@@ -199,7 +199,7 @@ impl Reader {
         {
             let mut after = cursor.version;
             while after < replica.state.version && !self.is_status_only {
-                let (keys, bytes) = self.checked(partition, replica.next_keys(&mut after))?;
+                let (keys, bytes) = self.checked(&replica, replica.next_keys(&mut after))?;
                 let _memory = self.store.core.memory().pool(Purpose::Scans).charge(bytes);
                 keys.iter().try_for_each(|key| self.send_record(&replica, key, &mut digest))?;
             }
@@ -217,7 +217,8 @@ impl Reader {
         cursor: Option<ChangeCursor>,
         head: &mut ChangesHead,
     ) -> Result<Replica, String> {
-        let replica = self.checked(partition, point.replica(GroupId::of_partition(partition)));
+        let replica = point.replica(GroupId::of_partition(partition));
+        let replica = replica.map_err(|error| self.store.read_failed(partition, None, &error)).ok();
         let (record, progress) =
             replica.flatten().ok_or("the replica is unreadable or has been removed")?;
         let state = progress.state;
@@ -245,7 +246,7 @@ impl Reader {
         digest: &mut ContentDigest,
     ) -> Option<()> {
         let Replica { point, partition, generation, state } = replica;
-        let stored = self.checked(*partition, point.get(*partition, *generation, key))?;
+        let stored = self.checked(replica, point.get(*partition, *generation, key))?;
         let record = stored.map(Record::decode).transpose().ok()?;
         let record = record
             .filter(|it| it.head().is_live(state.clock_ms))
@@ -264,8 +265,12 @@ impl Reader {
         send_chunk(&self.store, &self.chunks, &mut self.chunk).continue_value()
     }
 
-    fn checked<T>(&self, partition: PartitionId, read: Result<T, StorageError>) -> Option<T> {
-        read.map_err(|error| self.store.read_failed(partition, &error)).ok()
+    fn checked<T>(&self, replica: &Replica, read: Result<T, StorageError>) -> Option<T> {
+        let Replica { ref point, partition, generation, .. } = *replica;
+        if let Err(error) = &read {
+            self.store.backup_read_failed(point, (partition, generation), error);
+        }
+        read.ok()
     }
 }
 

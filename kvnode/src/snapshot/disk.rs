@@ -30,6 +30,25 @@ const CLAIM_BYTES_MAX: u64 = 1 << 50;
 const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 const SPACE_POLL: Duration = Duration::from_millis(200);
 
+/// How much of the disk a transfer may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Allowance {
+    /// The free space above the reserve.
+    Ordinary,
+    /// Half of the reserve too, because the transfer replaces damaged data.
+    Repair,
+}
+
+impl Allowance {
+    /// Returns whether `bytes` more can be written. Queries the file system.
+    pub(super) fn covers(self, disk: &DiskGuard, bytes: u64) -> io::Result<bool> {
+        match self {
+            Self::Ordinary => disk.has_space_for(bytes),
+            Self::Repair => disk.has_space_for_repair(bytes),
+        }
+    }
+}
+
 /// The disk space that the running transfers still need. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct DiskClaims {
@@ -42,6 +61,7 @@ pub(super) struct DiskClaims {
 #[derive(Debug)]
 pub(super) struct Claim {
     claims: DiskClaims,
+    allowance: Allowance,
     bytes: u64,
 }
 
@@ -60,8 +80,8 @@ impl DiskClaims {
     }
 
     /// Creates an empty claim.
-    pub fn claim(&self) -> Claim {
-        Claim { claims: self.clone(), bytes: 0 }
+    pub fn claim(&self, allowance: Allowance) -> Claim {
+        Claim { claims: self.clone(), allowance, bytes: 0 }
     }
 
     /// Waits until a snapshot with `bytes` of uncompressed data may start. The snapshot is expected
@@ -71,6 +91,7 @@ impl DiskClaims {
         &self,
         partition: PartitionId,
         bytes: u64,
+        allowance: Allowance,
         threads: &Threads,
     ) -> Result<Claim, ReceiveError> {
         let chunk = bytes.min(self.database.settings().snapshot_chunk_bytes as u64);
@@ -78,10 +99,10 @@ impl DiskClaims {
         let old = threads.run(move || database.partition_bytes_on_disk(partition)).await?;
         let expected = old.clamp(chunk, bytes);
         let deadline = Instant::now() + SPACE_TIMEOUT;
-        match self.claim().wait_until(expected, deadline, threads).await {
+        match self.claim(allowance).wait_until(expected, deadline, threads).await {
             // The new data may compress better. The first chunk gives a better estimate.
             Err(ReceiveError::DiskFull) if expected > chunk => {
-                self.claim().wait_until(chunk, deadline, threads).await
+                self.claim(allowance).wait_until(chunk, deadline, threads).await
             }
             outcome => outcome,
         }
@@ -130,7 +151,9 @@ impl Claim {
         let is_reclaiming = may_wait && database.is_reclaiming();
         // A running transfer whose estimate has risen a little does not wait for compactions again.
         let is_new = bytes / 2 >= before;
-        let needed = match (bytes > before, is_reclaiming && is_new) {
+        // A repair leaves the other half of the reserve to compactions.
+        let is_ordinary = self.allowance == Allowance::Ordinary;
+        let needed = match (bytes > before, is_reclaiming && is_new && is_ordinary) {
             (false, _) => margin,
             (true, false) => margin + others + bytes,
             (true, true) => {
@@ -138,13 +161,14 @@ impl Claim {
                 compactions.min(disk.reserve()) + margin + others + bytes
             }
         };
-        if disk.has_space_for(needed)? {
+        if self.allowance.covers(disk, needed)? {
             return Ok(Fit::Now);
         }
 
         total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
         // The claim may fit once the other transfers have freed the old data of their partitions.
-        let can_improve = is_reclaiming || (may_wait && others > 0 && disk.has_space_for(0)?);
+        let can_improve =
+            is_reclaiming || (may_wait && others > 0 && self.allowance.covers(disk, 0)?);
         if can_improve {
             return Ok(Fit::Later);
         }

@@ -19,6 +19,7 @@ mod throttle;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use disk::Allowance;
 pub use limits::TransferControl;
 pub(crate) use receive::{ReceiverParts, SnapshotReceiver};
 pub(crate) use serve::{ChunkFault, SnapshotSource};

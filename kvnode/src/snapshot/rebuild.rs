@@ -12,7 +12,7 @@ use storage::{ReadRowsError, chain};
 use thiserror::Error;
 use tokio::sync::Semaphore;
 
-use super::disk::{Claim, DiskClaims};
+use super::disk::{Allowance, Claim, DiskClaims};
 use super::receive::{ReceiveError, ReceiverParts, reject_full_disk};
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 
@@ -159,6 +159,11 @@ impl Rebuilds {
         query: &RowQuery,
     ) -> Result<Option<SourcePage>, RebuildError> {
         let node = source.member.node;
+        // A source that keeps no record of its rewrites could skip a file with current rows.
+        let may_skip_files = self.parts.database.records_rewrites();
+        let unchanged_since = query.unchanged_since.filter(|_| may_skip_files);
+        let query = RowQuery { range: query.range.clone(), unchanged_since };
+
         for _ in 0..ATTEMPTS_MAX {
             let request = PeerRequest::ReadRows { partition: task.partition, query: query.clone() };
             let call = self.parts.peers.call_in_bulk(node, request, Instant::now() + PAGE_TIMEOUT);
@@ -183,7 +188,9 @@ impl Rebuilds {
         let (mut writer, claim) = match output {
             Some(output) => output,
             None => {
-                let claim = self.claims.admit(task.partition, u64::MAX, &threads).await?;
+                let admit =
+                    self.claims.admit(task.partition, u64::MAX, Allowance::Repair, &threads);
+                let claim = admit.await?;
                 let task = task.clone();
                 let writer =
                     threads.run(move || RebuildWriter::begin(&database, &task, node)).await??;
@@ -192,7 +199,7 @@ impl Rebuilds {
         };
 
         let add = move || -> Result<RebuildWriter, ReceiveError> {
-            reject_full_disk(&disk)?;
+            reject_full_disk(&disk, Allowance::Repair)?;
             writer.add(&rows)?;
             Ok(writer)
         };

@@ -29,7 +29,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use super::disk::{DiskClaims, disk_bytes_left};
+use super::disk::{Allowance, DiskClaims, disk_bytes_left};
 use super::limits::{Slots, voter_limits};
 use super::memory::chunk_memory;
 use super::queues::SourceQueues;
@@ -127,6 +127,7 @@ struct Transfer {
     /// The average size of a chunk.
     chunk_bytes: u64,
     budget: Budget,
+    allowance: Allowance,
     /// Whether this is the single transfer that retries a stalled source.
     is_probe: bool,
 }
@@ -217,11 +218,17 @@ impl SnapshotReceiver {
     }
 
     /// Starts a transfer, and aborts any earlier transfer of the same group.
-    pub fn receive(&mut self, group: GroupId, manifest: SnapshotManifest, generation: Generation) {
+    pub fn receive(
+        &mut self,
+        group: GroupId,
+        manifest: SnapshotManifest,
+        generation: Generation,
+        allowance: Allowance,
+    ) {
         let fetcher = self.fetcher.clone();
         self.start(group, generation, async move {
             let source = manifest.source;
-            let result = Box::pin(fetcher.run(group, manifest, generation)).await;
+            let result = Box::pin(fetcher.run(group, manifest, generation, allowance)).await;
             fetcher.log_result(group, source, result.as_ref().err());
             let outcome = result.map_err(ReceiveError::into_failure);
             let event = Event::SnapshotReceived { group, generation, outcome };
@@ -289,6 +296,7 @@ impl Fetcher {
         group: GroupId,
         manifest: SnapshotManifest,
         generation: Generation,
+        allowance: Allowance,
     ) -> Result<(), ReceiveError> {
         let partition: PartitionId = group.partition().ok_or(ReceiveError::NotAPartition)?;
         let restores = self.parts.views.restores_redundancy(self.parts.node, group);
@@ -314,10 +322,11 @@ impl Fetcher {
             chunks,
             chunk_bytes,
             budget: budget.clone(),
+            allowance,
             is_probe: probe.is_some(),
         };
 
-        let mut claim = self.claims.admit(partition, bytes, &self.parts.threads).await?;
+        let mut claim = self.claims.admit(partition, bytes, allowance, &self.parts.threads).await?;
         let database = self.parts.database.clone();
         let begin = move || SnapshotInstaller::begin(&database, manifest, partition, generation);
         let mut installer = self.parts.threads.run(begin).await??;
@@ -448,8 +457,9 @@ impl Fetcher {
         let mut attempts = 0;
         loop {
             let disk = Arc::clone(&self.parts.disk);
+            let allowance = transfer.allowance;
             let add_chunk = move || {
-                let added = reject_full_disk(&disk)
+                let added = reject_full_disk(&disk, allowance)
                     .and_then(|()| installer.add_chunk(number, &chunk).map_err(ReceiveError::from));
                 (installer, added)
             };
@@ -540,9 +550,9 @@ impl Fetcher {
     }
 }
 
-/// Fails if the disk has reached its reserve.
-pub(super) fn reject_full_disk(disk: &DiskGuard) -> Result<(), ReceiveError> {
-    match disk.has_space_for(0).map_err(ReceiveError::DiskUnknown)? {
+/// Fails if a transfer has used up its allowance.
+pub(super) fn reject_full_disk(disk: &DiskGuard, allowance: Allowance) -> Result<(), ReceiveError> {
+    match allowance.covers(disk, 0).map_err(ReceiveError::DiskUnknown)? {
         true => Ok(()),
         false => Err(ReceiveError::DiskFull),
     }

@@ -169,10 +169,22 @@ impl SnapshotSource {
                 let partition = group.label();
                 tracing::warn!(%partition, chunk = number, "cannot read a snapshot to send it: {error}");
                 responder.reject(Rejection::NoSnapshot);
-                self.snapshots.discard(id);
-                self.core.deliver(Event::DataUnreadable { group, reason: chain(&error) }).await;
+                self.report_unreadable(group, id, chain(&error)).await;
             }
             Err(_stopping) => responder.reject(Rejection::ShuttingDown),
+        }
+    }
+
+    /// Drops a snapshot that cannot be read, and reports its generation to the core.
+    async fn report_unreadable(&self, group: GroupId, id: SnapshotId, reason: String) {
+        let snapshots = self.snapshots.clone();
+        let discard = move || {
+            let generation = snapshots.generation(id);
+            snapshots.discard(id);
+            generation
+        };
+        if let Ok(generation @ Some(_)) = self.threads.run(discard).await {
+            self.core.deliver(Event::DataUnreadable { group, generation, reason }).await;
         }
     }
 

@@ -178,7 +178,8 @@ fn transfers_that_do_not_fit_together_run_one_after_the_other() {
     let disk = Arc::new(DiskGuard::new(directory.path(), 0));
     let most = disk.space().unwrap().available / 3 * 2;
     let claims = DiskClaims::new(database, disk);
-    let (mut first, mut second) = (claims.claim(), claims.claim());
+    let (mut first, mut second) =
+        (claims.claim(super::Allowance::Ordinary), claims.claim(super::Allowance::Ordinary));
     assert_eq!(first.resize(3 * most, true).unwrap(), Fit::No);
     assert_eq!(first.resize(most, true).unwrap(), Fit::Now);
     assert_eq!(second.resize(most, true).unwrap(), Fit::Later);

@@ -349,7 +349,7 @@ impl Reporter {
     fn damaged_files(&self) -> Option<String> {
         if let Some(file) = self.parts.database.irreplaceable_file() {
             return Some(format!(
-                "the file {file} with Raft logs or votes is damaged, and compactions are paused: \
+                "the file {file} with Raft logs or votes is damaged: \
                  replace this node, using a new, empty data directory"
             ));
         }

@@ -147,8 +147,10 @@ impl<R> Parts<R> {
                 }
                 None => turn.reply(reply, turn.no_replica()),
             },
-            Event::DataUnreadable { group, reason } => {
-                if let Some(replica) = self.touch(group) {
+            Event::DataUnreadable { group, generation, reason } => {
+                if let Some(replica) = self.touch(group)
+                    && generation.is_none_or(|read| read == replica.raft.log().record.generation)
+                {
                     replica.data_unreadable(reason, turn);
                 }
             }

@@ -64,28 +64,12 @@ pub(super) fn round(
     space: Space,
     is_retry: bool,
 ) -> Result<u64, Obstacle> {
-    let all = database.blob_files()?;
-    // A flush may still be writing the newest file.
-    let live = usize::try_from(database.property(Family::Data, "rocksdb.num-blob-files"));
-    let all = &all[..all.len().min(live.unwrap_or(usize::MAX))];
-
+    let all = complete_files(database)?;
     let wanted = &all[..all.partition_point(|file| file.number <= through)];
-    let Some(oldest) = wanted.first() else { return Ok(0) };
-    if space.available < oldest.bytes {
-        return Err(Obstacle::NoSpace);
+    let files = files_of_round(database, wanted, bytes_max, space)?;
+    if files.is_empty() {
+        return Ok(0);
     }
-
-    // The old files are deleted only after the round, and RocksDB may relocate more than the
-    // requested share as new files appear. A round must not make the node reject writes, so it uses
-    // the reserve only if the reserve is already in use.
-    let free = if space.headroom > 0 { space.headroom } else { space.available };
-    let moved_max = ROUND_BYTES.max(2 * database.all_table_bytes(Family::Data)).min(free / 3);
-    let garbage = inspect::blob_garbage(database);
-    let live_bytes = |file: &BlobFile| {
-        file.bytes.saturating_sub(garbage.get(&file.number).copied().unwrap_or(0))
-    };
-    let files = &wanted[..files_within(wanted, bytes_max, |file| file.bytes)];
-    let files = &files[..files_within(files, moved_max, live_bytes)];
 
     check_files(database, files)?;
 
@@ -101,6 +85,39 @@ pub(super) fn round(
     database.measure_blobs();
 
     Ok(files.iter().map(|file| file.bytes).sum())
+}
+
+/// Lists the blob files, oldest first. Leaves out the newest file if a flush is still writing it.
+pub(super) fn complete_files(database: &Database) -> Result<Vec<BlobFile>, Obstacle> {
+    let mut all = database.blob_files()?;
+    let live = usize::try_from(database.property(Family::Data, "rocksdb.num-blob-files"));
+    all.truncate(live.unwrap_or(usize::MAX));
+    Ok(all)
+}
+
+/// Returns the oldest of the `wanted` files that one round can rewrite.
+pub(super) fn files_of_round<'a>(
+    database: &Database,
+    wanted: &'a [BlobFile],
+    bytes_max: u64,
+    space: Space,
+) -> Result<&'a [BlobFile], Obstacle> {
+    let Some(oldest) = wanted.first() else { return Ok(wanted) };
+    if space.available < oldest.bytes {
+        return Err(Obstacle::NoSpace);
+    }
+
+    // The old files are deleted only after the round, and RocksDB may relocate more than the
+    // requested share as new files appear. A round must not make the node reject writes, so it uses
+    // the reserve only if the reserve is already in use.
+    let free = if space.headroom > 0 { space.headroom } else { space.available };
+    let moved_max = ROUND_BYTES.max(2 * database.all_table_bytes(Family::Data)).min(free / 3);
+    let garbage = inspect::blob_garbage(database);
+    let live_bytes = |file: &BlobFile| {
+        file.bytes.saturating_sub(garbage.get(&file.number).copied().unwrap_or(0))
+    };
+    let files = &wanted[..files_within(wanted, bytes_max, |file| file.bytes)];
+    Ok(&files[..files_within(files, moved_max, live_bytes)])
 }
 
 /// Fails if relocating the values of these files could hit damage.

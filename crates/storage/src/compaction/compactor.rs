@@ -18,6 +18,7 @@ use super::deletions::{
     Allowance, COMPACT_INTERVAL, Deletions, FLUSH_INTERVAL, Pattern, SKIPPED_TOMBSTONES_MAX,
     TOMBSTONES_MIN,
 };
+use super::fenced::{Fenced, FencedCollector};
 use super::survey::Survey;
 use super::{Obstacle, SLICE_BYTES_MIN, inspect, slice_bytes};
 use crate::database::Database;
@@ -51,6 +52,8 @@ pub struct Compactor {
     may_have_obsolete_files: bool,
     /// Blob files up to this number are rewritten regardless of their known garbage.
     rewrite_through: Option<u64>,
+    /// Collects blob garbage while `data` is fenced.
+    fenced_blobs: FencedCollector,
     blobs_not_before: Instant,
     backoff: Backoff,
 }
@@ -70,6 +73,7 @@ impl Compactor {
             have_files_changed: true,
             may_have_obsolete_files: false,
             rewrite_through: None,
+            fenced_blobs: FencedCollector::default(),
             blobs_not_before: now,
             backoff: BACKOFF,
         }
@@ -80,6 +84,7 @@ impl Compactor {
     pub fn step(&mut self, now: Instant) -> Vec<(PartitionId, String)> {
         self.database.enable_blobs_if_supported();
         self.measure(now);
+        self.maintain_fenced_families();
         let is_requested = self.database.compaction_work().requested.running;
         let outcome = if is_requested { self.run_requested() } else { self.run_due(now) };
         if outcome.is_err() {
@@ -111,6 +116,18 @@ impl Compactor {
                 && let Err(error) = self.database.discard_incomplete_blob_files()
             {
                 tracing::debug!(%error, "cannot delete incomplete blob files");
+            }
+        }
+    }
+
+    /// Takes the place of RocksDB's own compactions where they are paused.
+    fn maintain_fenced_families(&self) {
+        for family in Family::ALL {
+            if self.database.is_fenced(family)
+                && self.check_obstacles().is_ok()
+                && let Err(error) = Fenced::lock(&self.database, family).maintain()
+            {
+                tracing::debug!(%family, %error, "cannot compact around a damaged file");
             }
         }
     }
@@ -297,23 +314,27 @@ impl Compactor {
 
     fn collect_garbage(&mut self) -> Result<(), Obstacle> {
         let database = &self.database;
-        if !database.damaged_files().is_empty() {
-            return Ok(());
+        let is_fenced = database.is_fenced(Family::Data);
+        if !is_fenced {
+            self.fenced_blobs = FencedCollector::default();
         }
 
-        let requested = database.compaction_work().rewrite_through.take();
+        // RocksDB deletes a file with unrecorded garbage only after all older files, and a damaged file
+        // keeps some of those.
+        let requested = database.compaction_work().rewrite_through.take_if(|_| !is_fenced);
         if let Some(through) = requested {
             let existing = database.blob_files()?.last().map(|file| file.number.min(through));
             self.rewrite_through = self.rewrite_through.max(existing);
         }
-        if let Some(through) = self.rewrite_through {
+        if let Some(through) = self.rewrite_through.filter(|_| !is_fenced) {
             if self.blob_round(through, u64::MAX)? == 0 {
                 self.rewrite_through = None;
             }
             return Ok(());
         }
 
-        let blobs = database.blob_bytes();
+        let blobs =
+            if is_fenced { self.fenced_blobs.bytes(database) } else { database.blob_bytes() };
         let space = database.check_space(&self.disk)?;
         let (tolerance, bytes_max) = match self.meter.load() == Load::Busy && space.headroom > 0 {
             // The values in the newer half have had little time to be overwritten.
@@ -328,10 +349,17 @@ impl Compactor {
         };
         is_collecting.store(is_due, Ordering::Relaxed);
 
-        if is_due {
-            self.blob_round(u64::MAX, bytes_max)?;
-            self.survey.reset_after_compaction(&self.database);
+        if !is_due {
+            return Ok(());
         }
+
+        if is_fenced {
+            self.check_obstacles()?;
+            self.fenced_blobs.round(database, u64::MAX, bytes_max, space)?;
+        } else {
+            self.blob_round(u64::MAX, bytes_max)?;
+        }
+        self.survey.reset_after_compaction(&self.database);
         Ok(())
     }
 
@@ -342,6 +370,7 @@ impl Compactor {
         const ATTEMPTS: usize = 3;
         for attempt in 0..ATTEMPTS {
             self.check_obstacles()?;
+            self.check_damage(&[Family::Data])?;
             self.database.discard_incomplete_blob_files()?;
             let Some(oldest) = self.database.blob_files()?.into_iter().next() else { return Ok(0) };
             let space = self.database.check_space(&self.disk)?;
@@ -369,6 +398,7 @@ impl Compactor {
         let mark = readers.mark();
         while file.exists() {
             self.check_obstacles()?;
+            self.check_damage(&[Family::Data])?;
             self.database.discard_incomplete_blob_files()?;
             if started.elapsed() > DELETION_DELAY && !readers.any_before(mark) {
                 self.database.delete_obsolete_files();
@@ -418,10 +448,19 @@ impl Compactor {
         };
         self.compact_partitions(&self.all_partitions(), report)?;
         let through = blobs.last().map_or(0, |file| file.number);
-        while let bytes @ 1.. = self.blob_round(through, u64::MAX)? {
+        let mut fenced_blobs = FencedCollector::default();
+        let mut round = || match database.is_fenced(Family::Data) {
+            true => {
+                let space = database.check_space(&self.disk)?;
+                fenced_blobs.round(database, through, u64::MAX, space)
+            }
+            false => self.blob_round(through, u64::MAX),
+        };
+        while let bytes @ 1.. = round()? {
             report(bytes);
         }
-        self.check_obstacles()
+        self.check_obstacles()?;
+        self.check_damage(&Family::ALL)
     }
 
     /// Returns the partitions with a local replica. The data of other partitions is compacted when
@@ -443,12 +482,21 @@ impl Compactor {
     fn check_obstacles(&self) -> Result<(), Obstacle> {
         if self.database.is_stopping() {
             Err(Obstacle::Stopping)
-        } else if self.database.has_damage() {
-            Err(Obstacle::DamagedTable)
         } else if self.disk.space()?.available < FLUSH_BYTES_MIN {
             Err(Obstacle::NoSpace)
         } else {
             Ok(())
+        }
+    }
+
+    /// Fails if a damaged file keeps one of these column families from being compacted completely.
+    fn check_damage(&self, families: &[Family]) -> Result<(), Obstacle> {
+        if !families.iter().any(|family| self.database.is_fenced(*family)) {
+            Ok(())
+        } else if self.database.has_damage() {
+            Err(Obstacle::DamagedTable)
+        } else {
+            Err(Obstacle::DamagedBlob)
         }
     }
 

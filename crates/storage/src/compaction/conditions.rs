@@ -60,8 +60,7 @@ impl Database {
     #[must_use]
     pub fn is_reclaiming(&self) -> bool {
         let is_collecting = self.inner.compactions.is_collecting.load(Ordering::Relaxed);
-        let has_work = is_collecting || self.inner.write_rate.is_reclaiming() || self.has_deleted();
-        has_work && !self.has_damage()
+        is_collecting || self.inner.write_rate.is_reclaiming() || self.has_deleted()
     }
 
     /// Measures the free space, and adapts the deletion of files and the pace of compactions to it.

@@ -41,7 +41,8 @@ pub struct LogCompactor {
     pinned: Option<PinnedGarbage>,
 }
 
-/// Garbage that the last compaction kept because read points older than `mark` can still see it.
+/// Garbage that the last compaction kept because read points older than `mark` can still see it, or
+/// because it lies below a damaged file.
 #[derive(Clone, Copy, Debug)]
 struct PinnedGarbage {
     mark: Mark,
@@ -70,9 +71,10 @@ impl LogCompactor {
         // The disk guard reports errors.
         let Ok(space) = database.check_space(&self.disk) else { return };
 
+        let is_fenced = database.is_fenced(Family::Log);
         let is_released =
             self.pinned.is_some_and(|pinned| !database.inner.readers.any_before(pinned.mark));
-        if is_released {
+        if is_released && !is_fenced {
             self.pinned = None;
             self.settled_at = None;
         }
@@ -81,7 +83,6 @@ impl LogCompactor {
         if now < self.not_before
             || self.settled_at == Some(sequence)
             || database.all_table_bytes(Family::Log) < IDLE_GARBAGE_BYTES
-            || database.has_damage()
             || database.is_stopping()
         {
             return;
@@ -101,10 +102,10 @@ impl LogCompactor {
         {
             let readers = &database.inner.readers;
             let mark = readers.mark();
-            let has_readers = readers.any_before(mark);
+            let is_pinned = is_fenced || readers.any_before(mark);
             database.compact(Family::Log, &keys::everything(), None);
             self.pinned =
-                has_readers.then(|| PinnedGarbage { mark, bytes: measure(database).garbage });
+                is_pinned.then(|| PinnedGarbage { mark, bytes: measure(database).garbage });
             self.settled_at = Some(sequence);
         }
     }

@@ -4,12 +4,14 @@
 //! RocksDB compacts only when levels grow. But a small tombstone or value can shadow a large one,
 //! and an idle or full node receives no writes. So `survey` and `log` compare file sizes with the
 //! live data, regardless of what produced the garbage. `deletions` merely reacts sooner, because
-//! tombstones also slow down listings.
+//! tombstones also slow down listings. While a column family has a damaged file, `fenced` runs all of
+//! its compactions.
 
 mod blob_gc;
 mod compactor;
 mod conditions;
 mod deletions;
+mod fenced;
 pub(crate) mod inspect;
 mod log;
 mod rate;
@@ -21,20 +23,24 @@ use std::time::Instant;
 
 use kvcore::storage::{WriteBatch, WriteOp};
 use librocksdb_sys as ffi;
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
 use rocksdb::perf::{PerfContext, PerfMetric};
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, BottommostLevelCompaction};
 
 use super::census::WriteRecorder;
 use super::database::Database;
+use super::internals::EngineError;
 use super::keys::{Family, KeyRange};
 use super::options::BLOB_BYTES_MIN;
 use deletions::Deletions;
+use fenced::Fenced;
 
 pub use compactor::Compactor;
 pub use log::LogCompactor;
 pub(crate) use rate::WriteRate;
 
+/// RocksDB's default.
+const LEVELS: usize = 7;
 /// At this many level 0 files, compactions are considered behind and are not paced.
 const LEVEL0_BEHIND: u64 = 8;
 /// A large compaction runs in about this many slices, each of at least [`SLICE_BYTES_MIN`]. Each
@@ -63,6 +69,8 @@ pub struct CompactionProgress {
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     work: Mutex<Work>,
+    /// For each column family. RocksDB's manual compactions share the lock, and [`fenced`] holds it alone.
+    running: [RwLock<()>; Family::ALL.len()],
     is_stopping: AtomicBool,
     is_short: AtomicBool,
     /// The last measurement of the free space above the reserve.
@@ -206,7 +214,8 @@ impl Database {
     }
 
     /// Compacts a range down to the bottommost level. Blocks until done. `blob_share` is the
-    /// fraction of blob files, oldest first, whose live values are relocated to new files.
+    /// fraction of blob files, oldest first, whose live values are relocated to new files. A fenced
+    /// column family is compacted as far as its damaged files allow, and relocates nothing.
     pub(super) fn compact(&self, family: Family, range: &KeyRange, blob_share: Option<f64>) {
         self.compact_with(family, range, blob_share, BottommostLevelCompaction::ForceOptimized);
     }
@@ -226,6 +235,15 @@ impl Database {
 
         let KeyRange { from, to } = range;
         let _reclaiming = self.inner.write_rate.reclaiming(family == Family::Log);
+
+        let running = self.inner.compactions.running[family as usize].read();
+        if self.is_fenced(family) {
+            drop(running);
+            if let Err(error) = Fenced::lock(self, family).compact(range) {
+                tracing::debug!(%family, %error, "cannot compact around a damaged file");
+            }
+            return;
+        }
 
         // SAFETY: the options live from here to the end of the block. The store and its column
         // family are open while `self` lives, and each key is passed with its length.
@@ -304,6 +322,8 @@ enum Obstacle {
     NoSpace,
     #[error("a backup, scrub or transfer still reads old blob files; try again when it has ended")]
     InUse,
+    #[error("cannot compact around a damaged file: {0}")]
+    Engine(#[from] EngineError),
     #[error("cannot read the data directory: {0}")]
     Io(#[from] std::io::Error),
 }

@@ -13,8 +13,9 @@ use kvcore::Generation;
 use placement::PartitionId;
 
 use super::conditions::{Load, Space};
+use super::fenced::HeldRows;
 use super::inspect::{self, DeletedRanges, KeyVersion};
-use super::slice_bytes;
+use super::{LEVELS, slice_bytes};
 use crate::database::Database;
 use crate::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
 
@@ -37,8 +38,6 @@ const BUDGET_MAX: Duration = Duration::from_secs(30);
 const PASS_INTERVAL: Duration = Duration::from_secs(5);
 /// A pass is urgent once large values have taken a quarter of the headroom, and at least this much.
 const URGENT_BYTES_MIN: u64 = 16 << 20;
-/// RocksDB's default.
-const LEVELS: usize = 7;
 
 /// Schedules and runs the passes over the data.
 #[derive(Debug)]
@@ -72,6 +71,7 @@ struct Pins {
     /// The sequence number of the oldest read point.
     oldest_reader: Option<u64>,
     has_pending_sweeps: bool,
+    damaged_files: usize,
 }
 
 #[derive(Debug)]
@@ -224,6 +224,7 @@ impl Pass {
     /// whether the pass has ended.
     fn advance(&mut self, database: &Database, is_strict: bool) -> (Option<Finding>, bool) {
         let pins = Pins::of(database);
+        let held = HeldRows::of(database);
         let tally = &mut self.tally;
         let current = &self.current;
         let stop_at = tally.scanned + BATCH_BYTES;
@@ -248,13 +249,24 @@ impl Pass {
                 }
 
                 let newer_sequence = newer.replace(version.sequence);
-                tally.add(version, newer_sequence, is_swept, pins);
+                match held.contains(&version) {
+                    true => tally.add_held(version, pins),
+                    false => tally.add(version, newer_sequence, is_swept, pins),
+                }
                 true
             });
 
         if !is_readable {
-            // A compaction must not hit the corruption. Reads and scrubs report it.
-            return (None, true);
+            if !database.has_damage() {
+                // A compaction must not hit the corruption. Reads and scrubs report it.
+                return (None, true);
+            }
+            // Compactions avoid the damaged file, so the later partitions count.
+            let failed_at = key.max(self.next.clone());
+            let start =
+                |partition: &PartitionId| keys::partitions_range(*partition, *partition).from;
+            next = self.current.keys().map(start).find(|start| *start > failed_at);
+            self.tally.pinned_by.get_or_insert(pins);
         }
 
         let has_ended = next.is_none();
@@ -296,6 +308,12 @@ impl Tally {
         }
     }
 
+    /// Counts a version that a damaged file keeps on disk.
+    fn add_held(&mut self, version: KeyVersion<'_>, pins: Pins) {
+        self.scanned += version.table_bytes;
+        self.pinned_by.get_or_insert(pins);
+    }
+
     /// A compaction rewrites the live rows of the table files, but no blobs. RocksDB's own
     /// compactions leave about 10% garbage in table files, which must stay below these thresholds.
     fn is_worth_compacting(self, is_strict: bool) -> bool {
@@ -314,6 +332,7 @@ impl Pins {
         Self {
             oldest_reader: (oldest > 0).then_some(oldest),
             has_pending_sweeps: database.has_deleted(),
+            damaged_files: database.damaged_files().len(),
         }
     }
 }

@@ -13,6 +13,7 @@ use kvcore::{Generation, GroupId, Level, LogIndex, ReplicaId};
 use raft::eraftpb::EntryType;
 use serde::{Deserialize, Serialize};
 
+use super::rewrite_record::RewriteRecord;
 use crate::codec;
 use crate::database::Database;
 use crate::error::StorageError;
@@ -42,9 +43,13 @@ struct Sample {
     sequence: u64,
 }
 
-/// The stored samples, oldest first.
+/// What is stored about the ages of files.
 #[derive(Debug)]
-pub(crate) struct Ages(Vec<Sample>);
+pub(crate) struct Ages {
+    /// Oldest first.
+    samples: Vec<Sample>,
+    rewrites: Option<RewriteRecord>,
+}
 
 impl Ages {
     pub fn load(files: Files<'_>) -> Result<Self, StorageError> {
@@ -58,19 +63,28 @@ impl Ages {
             rows.next();
         }
         rows.status().map_err(StorageError::engine("reading the ages of files"))?;
-        Ok(Self(samples))
+        Ok(Self { samples, rewrites: RewriteRecord::load(files)? })
+    }
+
+    /// Ignores the record of rewrites, because the store may have lost a change of it.
+    pub fn distrust_rewrite_record(&mut self) {
+        self.rewrites = None;
     }
 
     /// Returns an index after which no write of a replica went into a file, if one is known.
     pub(super) fn written_through(&self, file: u64, replica: AgedReplica) -> Option<LogIndex> {
-        let later = self.0.iter().filter(|sample| sample.newest_file >= file);
+        let later = self.samples.iter().filter(|sample| sample.newest_file >= file);
         later.filter_map(|sample| sample.applied.get(&replica).copied()).min()
     }
 
-    /// Returns a sequence number by which a replica had applied `index`, if one is known.
+    /// Returns a sequence number by which a replica had stored the current version of every row that no
+    /// entry after `index` has changed, if one is known.
     pub(super) fn sequence_after(&self, index: LogIndex, replica: AgedReplica) -> Option<u64> {
         let has_applied = |sample: &&Sample| sample.applied.get(&replica) >= Some(&index);
-        self.0.iter().find(has_applied).map(|sample| sample.sequence)
+        let applied_at = self.samples.iter().find(has_applied)?.sequence;
+        let (group, ..) = replica;
+        let rewritten_at = self.rewrites.as_ref()?.through(group.partition()?);
+        Some(applied_at.max(rewritten_at))
     }
 
     /// Returns whether a sample bounds no further file of any replica.
@@ -90,6 +104,7 @@ pub(super) struct AgeSampler {
 impl Database {
     /// Keeps the stored samples current. Call it a few times a second.
     pub(crate) fn track_ages(&self, now: Instant) -> Result<(), StorageError> {
+        self.store_rewrite_record()?;
         self.inner.damage.sampler.lock().step(self, now)
     }
 }
@@ -134,6 +149,7 @@ impl AgeSampler {
 impl Database {
     /// Records the applied indexes for the files that exist now.
     pub(crate) fn record_file_ages(&self) -> Result<(), StorageError> {
+        self.store_rewrite_record()?;
         if !self.records_ages() {
             return Ok(());
         }
@@ -192,7 +208,7 @@ impl Database {
     fn store_sample(&self, stored: &Ages, sample: &Sample) -> Result<(), StorageError> {
         let meta = self.family(Family::Meta);
         let mut batch = rocksdb::WriteBatch::default();
-        let sequences: Vec<u64> = stored.0.iter().map(|sample| sample.sequence).collect();
+        let sequences: Vec<u64> = stored.samples.iter().map(|sample| sample.sequence).collect();
         if let Some(dropped) = least_useful(&sequences) {
             batch.delete_cf(meta, keys::file_ages(dropped));
         }

@@ -10,31 +10,54 @@ use crate::database::Database;
 use crate::internals::{EngineError, LiveFile};
 use crate::keys::{self, KeyRange};
 
+/// Which versions of a key count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Versions {
+    Current,
+    All,
+}
+
 impl Database {
     /// Returns the generations whose current values a faulty blob file cannot be trusted with.
     pub(crate) fn blob_dependents(
         &self,
         file: &LiveFile,
     ) -> Result<BTreeSet<GenerationId>, EngineError> {
+        self.find_references(file, Versions::Current)
+    }
+
+    /// Like [`Database::blob_dependents`], but overwritten and deleted values count too.
+    pub(crate) fn blob_referrers(
+        &self,
+        file: &LiveFile,
+    ) -> Result<BTreeSet<GenerationId>, EngineError> {
+        self.find_references(file, Versions::All)
+    }
+
+    fn find_references(
+        &self,
+        file: &LiveFile,
+        versions: Versions,
+    ) -> Result<BTreeSet<GenerationId>, EngineError> {
         let path = self.path_of(file);
         let suspect = blobs::unreadable_ranges(&path, file.bytes);
         let mut dependents = BTreeSet::new();
         if suspect.is_empty() {
             // Only the checksum of the whole file is wrong, so any value may be.
-            self.add_references(file, &keys::everything(), None, &mut dependents)?;
+            self.add_references((file, versions), &keys::everything(), None, &mut dependents)?;
         }
 
         let readable = blobs::open_framed(&path, file.bytes).ok();
         for range in suspect {
-            self.add_references(file, &range, readable.as_ref(), &mut dependents)?;
+            self.add_references((file, versions), &range, readable.as_ref(), &mut dependents)?;
         }
         Ok(dependents)
     }
 
-    /// Adds the generations with a current value in the file, unless it is intact in `readable`.
+    /// Adds the generations with a value in the file, unless it is intact in `readable`.
     fn add_references(
         &self,
-        file: &LiveFile,
+        (file, versions): (&LiveFile, Versions),
         range: &KeyRange,
         readable: Option<&File>,
         found: &mut BTreeSet<GenerationId>,
@@ -47,7 +70,7 @@ impl Database {
 
             let is_newest = version.key != previous_key;
             version.key.clone_into(&mut previous_key);
-            if is_newest
+            if (is_newest || versions == Versions::All)
                 && let Some((number, offset)) = version.blob_location()
                 && number == file.name.number()
                 && !readable.is_some_and(|file| {
@@ -60,7 +83,11 @@ impl Database {
             true
         };
 
-        match inspect::visit_versions(self, &range.from, DeletedRanges::Skip, &mut visit) {
+        let deleted = match versions {
+            Versions::Current => DeletedRanges::Skip,
+            Versions::All => DeletedRanges::Visit,
+        };
+        match inspect::visit_versions(self, &range.from, deleted, &mut visit) {
             true => Ok(()),
             false => Err(EngineError("a table file is unreadable".to_owned())),
         }

@@ -1,22 +1,24 @@
 //! Tracks damaged table and blob files until they are gone.
 //!
-//! RocksDB rejects all writes after a compaction hits damage, so compactions pause while a damaged
-//! table file is in use. [`removal`] finds the generations that need such a file, and removes it once
-//! snapshots have replaced them. Ordinary compactions do not read blob files.
+//! RocksDB rejects all writes after a compaction hits damage. So a column family with a damaged file is
+//! *fenced*: RocksDB starts no compactions in it, and the node compacts around the file. [`removal`] finds
+//! the generations that need the file, and removes it once snapshots have replaced them.
 
 mod ages;
 mod blob;
+mod fence;
 mod list;
 mod readable;
 mod removal;
 mod rewrite;
+mod rewrite_record;
 mod row_reader;
 mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kvcore::Generation;
 use parking_lot::Mutex;
@@ -28,6 +30,7 @@ use crate::keys::Family;
 use crate::read_point::Mark;
 
 pub(crate) use ages::Ages;
+pub(crate) use fence::Fence;
 pub(crate) use list::{damaged_file_in, is_damage, persist_for_next_start};
 pub use readable::ReadRowsError;
 pub(crate) use rewrite::PendingRewrites;
@@ -36,6 +39,8 @@ pub(crate) use verify::drop_cached_pages;
 
 /// The most findings that wait to be reported.
 const FINDINGS_MAX: usize = 16;
+/// How long older read points may keep a damaged file that no replica needs.
+const READERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One installation of a partition.
 pub(crate) type GenerationId = (PartitionId, Generation);
@@ -44,6 +49,8 @@ pub(crate) type GenerationId = (PartitionId, Generation);
 #[derive(Debug, Default)]
 pub(crate) struct DamageState {
     files: Mutex<BTreeMap<FileName, DamagedFile>>,
+    /// The column families of the files. A file that is missing here may be in any.
+    families: Mutex<BTreeMap<FileName, Family>>,
     /// Held while the list is written and compactions are switched, which may wait for the disk.
     publishing: Mutex<()>,
     findings: Mutex<Vec<String>>,
@@ -53,6 +60,7 @@ pub(crate) struct DamageState {
     pub are_ages_outdated: AtomicBool,
     sampler: Mutex<ages::AgeSampler>,
     pub rewrites: PendingRewrites,
+    rewrite_recorder: Mutex<Option<rewrite_record::RewriteRecorder>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -67,10 +75,15 @@ enum Stage {
     /// This process has not read the file yet.
     #[default]
     Recorded,
-    /// The file waits for its dependents to be replaced. These have been reported as unreadable.
-    Needed { reported: BTreeSet<GenerationId> },
+    /// The file waits for its dependents to be replaced.
+    Needed {
+        /// The dependents that have been reported as unreadable.
+        reported: BTreeSet<GenerationId>,
+        /// Read points from before this mark also need the file's rows of other generations.
+        assessed: Mark,
+    },
     /// Only read points from before this mark still need the file.
-    Unused(Mark),
+    Unused { mark: Mark, since: Instant },
     /// The file has Raft logs or votes, which no other node can supply. It is read again and again,
     /// because a read error can pass. Only the second such error confirms the damage.
     Irreplaceable { is_confirmed: bool, read_at: Instant },
@@ -114,7 +127,7 @@ impl Database {
         }
     }
 
-    /// Returns whether a damaged table file is recorded, in which case compactions are paused.
+    /// Returns whether a damaged table file is recorded.
     pub(crate) fn has_damage(&self) -> bool {
         self.inner.damage.files.lock().keys().any(|name| matches!(name, FileName::Table(_)))
     }
@@ -145,6 +158,30 @@ impl Database {
         dependents.is_some_and(|dependents| !dependents.contains(&generation))
     }
 
+    /// Returns whether a read failed on a damaged file that no replica needs, and that is about to be
+    /// removed. Scans of a replica's new generation can fail until then.
+    #[must_use]
+    pub fn is_damage_obsolete(&self, message: &str) -> bool {
+        let Some((name, _)) = damaged_file_in(message) else { return false };
+        let files = self.inner.damage.files.lock();
+        files.get(&name).is_some_and(|file| matches!(file.stage, Stage::Unused { .. }))
+    }
+
+    /// Returns whether some read point [delays a repair](crate::ReadPoint::delays_repair).
+    #[must_use]
+    pub fn is_repair_delayed(&self) -> bool {
+        self.overdue_readers().is_some()
+    }
+
+    /// Returns a mark before which read points have kept a damaged file for too long.
+    pub(crate) fn overdue_readers(&self) -> Option<Mark> {
+        let overdue = |file: &DamagedFile| match file.stage {
+            Stage::Unused { mark, since } => (since.elapsed() >= READERS_TIMEOUT).then_some(mark),
+            Stage::Recorded | Stage::Needed { .. } | Stage::Irreplaceable { .. } => None,
+        };
+        self.inner.damage.files.lock().values().filter_map(overdue).max()
+    }
+
     /// Returns the damage that was found since the last call, for an alarm.
     #[must_use]
     pub fn take_findings(&self) -> Vec<String> {
@@ -158,12 +195,13 @@ impl Database {
         }
     }
 
-    /// Pauses or resumes compactions, and stores the list for the next start.
+    /// Pauses or resumes RocksDB's compactions, and stores the list for the next start.
     pub(crate) fn publish_damage(&self) {
         let _guard = self.inner.damage.publishing.lock();
-        let options =
-            [("disable_auto_compactions", if self.has_damage() { "true" } else { "false" })];
+        self.locate_damaged_files();
         for family in Family::ALL {
+            let is_paused = if self.is_fenced(family) { "true" } else { "false" };
+            let options = [("disable_auto_compactions", is_paused)];
             if let Err(error) = self.inner.db.set_options_cf(self.family(family), &options) {
                 tracing::warn!(%family, %error, "cannot pause or resume compactions");
             }

@@ -67,7 +67,7 @@ impl Database {
                 Some(assessed) => self.advance(file, assessed, unreadable),
                 None => Ok(None),
             },
-            Stage::Needed { mut reported } => {
+            Stage::Needed { mut reported, assessed } => {
                 let in_use = self.generations_in_use().map_err(engine_error)?;
                 let needing: BTreeSet<_> =
                     dependents.iter().flatten().filter(|it| in_use.contains(it)).copied().collect();
@@ -81,20 +81,20 @@ impl Database {
                     true => {
                         // The replacements must not be lost when the file already is.
                         self.sync_or_exit();
-                        Stage::Unused(self.inner.readers.mark())
+                        Stage::Unused { mark: self.inner.readers.mark(), since: Instant::now() }
                     }
-                    false => Stage::Needed { reported },
+                    false => Stage::Needed { reported, assessed },
                 };
                 Ok(Some(DamagedFile { dependents, stage }))
             }
-            Stage::Unused(mark) if !self.inner.readers.any_before(mark) => {
+            Stage::Unused { mark, .. } if !self.inner.readers.any_before(mark) => {
                 self.remove(file)?;
                 Ok(None)
             }
             Stage::Irreplaceable { read_at, .. } if read_at.elapsed() >= REREAD_INTERVAL => {
                 Ok(self.find_fault(file)?.map(|_| irreplaceable(true)))
             }
-            Stage::Unused(_) | Stage::Irreplaceable { .. } => {
+            Stage::Unused { .. } | Stage::Irreplaceable { .. } => {
                 Ok(Some(DamagedFile { dependents, stage }))
             }
         }
@@ -129,9 +129,11 @@ impl Database {
             }
         }
 
+        self.store_rewrite_record().map_err(engine_error)?;
         // The list must not outlive the rows that were written again.
         self.sync_or_exit();
-        let stage = Stage::Needed { reported: BTreeSet::new() };
+        let stage =
+            Stage::Needed { reported: BTreeSet::new(), assessed: self.inner.readers.mark() };
         Ok(Some(DamagedFile { dependents: Some(dependents), stage }))
     }
 
@@ -154,8 +156,11 @@ impl Database {
                 None => return Ok(false),
             }
         }
+        if rows.is_empty() {
+            return Ok(true);
+        }
 
-        match self.rewrite_rows(&rows) {
+        match self.record_rewrite(partition, || self.rewrite_rows(&rows)) {
             Ok(()) => Ok(true),
             Err(error) if is_damage(&chain(&error)) => Ok(false),
             Err(error) => Err(engine_error(error)),

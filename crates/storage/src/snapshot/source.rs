@@ -169,6 +169,13 @@ impl Snapshots {
         source.lock().chunk(number, &self.ahead)
     }
 
+    /// Returns the generation that a snapshot reads. Blocks while a chunk is being read.
+    #[must_use]
+    pub fn generation(&self, id: SnapshotId) -> Option<Generation> {
+        let source = self.open.lock().get(&id).cloned()?;
+        Some(source.lock().generation)
+    }
+
     /// Drops a snapshot, if it exists.
     pub fn discard(&self, id: SnapshotId) {
         let source = self.open.lock().remove(&id);
@@ -194,6 +201,12 @@ impl Snapshots {
     pub fn discard_abandoned(&self, now: Instant) -> usize {
         let rows = self.database.written().rows;
         self.discard_if(|source| source.is_abandoned(now) && source.written.rows < rows)
+    }
+
+    /// Drops the snapshots that have not been read for a long time, if they keep a damaged file on
+    /// disk. Returns the number dropped.
+    pub fn discard_delaying_repair(&self, now: Instant) -> usize {
+        self.discard_if(|source| source.is_abandoned(now) && source.point.delays_repair())
     }
 
     fn discard_if(&self, is_costly: impl Fn(&Source) -> bool) -> usize {

@@ -32,6 +32,8 @@ pub(super) const TAG_ROW: u8 = b'r';
 #[derive(Debug)]
 pub struct Salvage {
     pub replicas: BTreeMap<PartitionId, SalvagedReplica>,
+    /// Whether any batch is lost.
+    pub(super) has_holes: bool,
     /// The applied indexes before the first hole.
     applied_before: BTreeMap<PartitionId, LogIndex>,
     /// The first entries that were appended after the last hole.
@@ -177,6 +179,7 @@ impl<'a> Salvager<'a> {
 
         Ok(Salvage {
             replicas: salvaged,
+            has_holes: self.lost > 0,
             applied_before: self.applied_before.unwrap_or_default(),
             appended_after: self.appended_after,
         })

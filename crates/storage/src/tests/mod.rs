@@ -6,6 +6,7 @@ mod compaction;
 mod damage;
 mod damaged_files;
 mod damaged_logs;
+mod fenced;
 mod garbage;
 mod identity;
 mod layout;

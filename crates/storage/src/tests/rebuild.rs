@@ -4,21 +4,22 @@ use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::rebuild::{
-    Basis, Merge, Outcome, RowKey, RowQuery, RowRange, Source, SourcePage, Task,
+    Basis, Merge, Outcome, Page, RowKey, RowQuery, RowRange, Source, SourcePage, Task,
 };
 use kvcore::storage::WriteOp;
-use kvcore::{Generation, LogIndex};
+use kvcore::{Generation, Level, LogIndex};
 
 use super::damaged_files::{flip, newest_file, restart_with};
 use super::support::*;
 use crate::keys::{self, Family};
 use crate::snapshot::RebuildWriter;
-use crate::{Database, ReadRowsError};
+use crate::{Database, ReadRowsError, StoppedStore};
 
 const KEYS: u32 = 600;
 const SMALL: usize = 300;
@@ -36,7 +37,14 @@ struct Replica {
 impl Replica {
     /// Returns a replica whose rows are in the bottommost level, at applied index 10.
     fn new(value_bytes: usize) -> Self {
-        let mut fixture = Fixture::at_newest_level();
+        Self::at(Level::NEWEST, value_bytes)
+    }
+
+    fn at(level: Level, value_bytes: usize) -> Self {
+        let mut fixture = Fixture::with_replica(1);
+        let mut state = view(1);
+        Arc::make_mut(&mut state).level = level;
+        fixture.write(vec![WriteOp::View { state }]);
         fixture.database.enable_blobs_if_supported();
         fixture.write(vec![WriteOp::Replica { group: group(), record: replica_record(1) }]);
 
@@ -214,6 +222,96 @@ fn older_files_do_not_stand_in_for_a_period_that_both_replicas_have_lost() {
 
         let rebuilt = rebuild(&own.fixture.database, &other.fixture.database);
         assert!(rebuilt.is_err(), "{own_lost:?} {other_lost:?}");
+    }
+}
+
+/// How a file's rows were written again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Rewrite {
+    Recorded,
+    /// The node crashed before it stored the record again.
+    Interrupted,
+    /// An earlier release kept no record.
+    Unrecorded,
+    UnrecordedBeforeUpgrade,
+}
+
+/// Returns a replica whose rows of index 15 were written again, and are now in a damaged file.
+fn rewritten(rewrite: Rewrite) -> Replica {
+    let is_old = matches!(rewrite, Rewrite::Unrecorded | Rewrite::UnrecordedBeforeUpgrade);
+    let mut replica =
+        Replica::at(if is_old { Level::MERGED_REBUILDS } else { Level::NEWEST }, SMALL);
+    replica.apply(15, 0..KEYS, 0..0);
+    replica.fixture.flush();
+    let database = replica.fixture.database.clone();
+    database.record_file_ages().unwrap();
+
+    let key = |number: u32| keys::data(PARTITION, Generation(1), &number.to_be_bytes());
+    let rows: Vec<_> = (0..KEYS).map(key).collect();
+    let tables = database.live_files().into_iter().filter(|it| it.family == Family::Data);
+    let table = tables.max_by_key(|table| table.name).unwrap();
+    if rewrite == Rewrite::Recorded {
+        database.record_damaged_file(table.name);
+        (0..3).for_each(|_| assert_eq!(database.remove_damaged_files(), []));
+    } else {
+        match is_old {
+            true => database.rewrite_rows(&rows).unwrap(),
+            false => database.record_rewrite(PARTITION, || database.rewrite_rows(&rows)).unwrap(),
+        }
+        database.remove_table(&table).unwrap();
+    }
+    drop(database);
+
+    replica.fixture.flush();
+    let file = newest_file(&replica.fixture, Family::Data, "sst");
+    replica.fixture.database.sync_and_mark();
+    let mut fixture = restart_with(replica.fixture, || flip(&file, 50));
+    if rewrite == Rewrite::UnrecordedBeforeUpgrade {
+        fixture.raise_to_newest_level();
+        fixture.database.record_file_ages().unwrap();
+    }
+    Replica { fixture, ..replica }
+}
+
+/// Reads all records as a source, and checks that they are either right or reported as unknown.
+fn check_as_source(rows: &Rows, read: impl Fn(&RowQuery) -> Page) {
+    let mut from = RowKey::START;
+    let mut unknown_pages = 0;
+    while !from.is_system() {
+        let range = RowRange { from: from.clone(), to: RowKey::END };
+        let page = read(&RowQuery { range, unchanged_since: Some(LogIndex(15)) });
+        for (key, row) in rows.range(from..page.to.clone()) {
+            match page.rows.get(key) {
+                Some(found) => assert!(found.as_ref() == Some(row), "{key:?} is outdated"),
+                None => assert!(!page.is_complete(), "{key:?} is missing"),
+            }
+        }
+        unknown_pages += usize::from(!page.is_complete());
+        from = page.to;
+    }
+    assert!(unknown_pages > 0);
+}
+
+#[test]
+fn a_source_never_skips_a_file_with_rows_that_were_written_again() {
+    for rewrite in [
+        Rewrite::Recorded,
+        Rewrite::Interrupted,
+        Rewrite::Unrecorded,
+        Rewrite::UnrecordedBeforeUpgrade,
+    ] {
+        println!("{rewrite:?}");
+        let Replica { fixture: Fixture { store, database, directory }, rows, .. } =
+            rewritten(rewrite);
+        check_as_source(&rows, |query| database.readable_rows(PARTITION, query).unwrap().page);
+
+        database.sync_and_mark();
+        drop((store, database));
+        let stopped = StoppedStore::open(directory.path()).unwrap();
+        let record = replica_record(1);
+        let read =
+            |query: &RowQuery| stopped.readable_rows(PARTITION, &record, LogIndex(15), query);
+        check_as_source(&rows, |query| read(query).unwrap());
     }
 }
 

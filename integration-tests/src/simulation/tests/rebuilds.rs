@@ -68,7 +68,7 @@ fn damage(cluster: &mut TestCluster, node: usize, key: &str) {
 /// Makes a node find its damage, as a client's read would.
 fn notice(cluster: &mut TestCluster, node: usize) {
     let reason = "checksum mismatch".to_owned();
-    cluster.world.deliver(node, Event::DataUnreadable { group: group(), reason });
+    cluster.world.deliver(node, Event::DataUnreadable { group: group(), generation: None, reason });
 }
 
 fn is_healed(world: &World) -> bool {

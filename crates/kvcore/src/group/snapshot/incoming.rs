@@ -98,6 +98,7 @@ impl Download {
             group: raft.group,
             manifest: self.manifest.clone(),
             generation: self.generation,
+            is_repair: raft.is_damaged(),
         });
     }
 
