@@ -190,7 +190,8 @@ fn read_meta(database: &Database) -> Result<Meta, StorageError> {
             | MetaKey::SnapshotId
             | MetaKey::AcceptedView
             | MetaKey::FirstTaggedBlob
-            | MetaKey::FileAges(_) => {}
+            | MetaKey::FileAges(_)
+            | MetaKey::Rewrites => {}
             MetaKey::Cluster => meta.cluster = Some(Arc::new(codec::decode(&key, &value)?)),
             MetaKey::ClusterChange(_) => {
                 let change: ViewChange = codec::decode(&key, &value)?;

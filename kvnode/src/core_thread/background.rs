@@ -256,7 +256,7 @@ impl WorkerContext {
         self.poll(jobs, || {
             for (partition, reason) in compactor.step(Instant::now()) {
                 let group = GroupId::of_partition(partition);
-                self.core.deliver_blocking(Event::DataUnreadable { group, reason });
+                self.report_unreadable(group, None, reason);
             }
         });
     }
@@ -343,10 +343,12 @@ impl WorkerContext {
             }
             // The search is repeated after a timeout.
             Err(error) if error.is_inconclusive() => {}
-            Err(error) => {
-                self.core.deliver_blocking(Event::DataUnreadable { group, reason: chain(&error) })
-            }
+            Err(error) => self.report_unreadable(group, Some(generation), chain(&error)),
         }
+    }
+
+    fn report_unreadable(&self, group: GroupId, generation: Option<Generation>, reason: String) {
+        self.core.deliver_blocking(Event::DataUnreadable { group, generation, reason });
     }
 
     /// Computes a digest. Corrupt data fails this replica's verification but does not stop the
@@ -399,7 +401,7 @@ impl WorkerContext {
                     Err(error) => {
                         let reason = chain(&error);
                         if !self.database.is_damage_elsewhere(&reason, (partition, generation)) {
-                            self.core.deliver_blocking(Event::DataUnreadable { group, reason });
+                            self.report_unreadable(group, Some(generation), reason);
                         }
                         None
                     }
@@ -446,8 +448,7 @@ impl WorkerContext {
                     && !error.is_out_of_space()
                     && !error.is_inconclusive()
                 {
-                    self.core
-                        .deliver_blocking(Event::DataUnreadable { group, reason: chain(error) });
+                    self.report_unreadable(group, None, chain(error));
                 }
                 self.log_build_result(group, Some(&chain(&error)));
                 None

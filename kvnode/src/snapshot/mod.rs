@@ -20,6 +20,7 @@ mod throttle;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use disk::Allowance;
 pub use limits::TransferControl;
 pub(crate) use receive::{ReceiverParts, SnapshotReceiver};
 pub(crate) use saved_rows::report_saved_rows;

@@ -7,6 +7,7 @@ mod damage;
 mod damaged_files;
 mod damaged_logs;
 mod directory;
+mod fenced;
 mod garbage;
 mod identity;
 mod layout;
