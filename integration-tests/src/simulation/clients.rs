@@ -162,7 +162,7 @@ impl World {
             _ => Condition::Always,
         };
 
-        let reads_only = self.clients[client].kind == ClientKind::Reader;
+        let reads_only = self.clients[client].kind == ClientKind::Reader || self.spares_key(key);
         let is_journal = self.keys[key].is_journal;
         let lifetime = match self.rng.index(8) {
             _ if self.usable_level() < Level::TTL_AND_BATCHES => Lifetime::Unlimited,
@@ -340,7 +340,9 @@ impl World {
     }
 
     /// Handles a core's reply to a client's attempt.
-    pub(super) fn handle_client_reply(&mut self, attempt: Attempt, reply: Reply) {
+    pub(super) fn handle_client_reply(&mut self, node: usize, attempt: Attempt, reply: Reply) {
+        let key = &self.keys[self.requests[attempt.request].key];
+        let is_wrong = self.may_misjudge(node, GroupId::of_partition(key.partition), &key.bytes);
         let hint = |leader: Option<placement::NodeId>| {
             leader.and_then(|leader| self.nodes.iter().position(|node| node.id == leader))
         };
@@ -348,6 +350,14 @@ impl World {
         let response = match reply {
             Reply::Written(WriteOutcome::ReadOnly { .. }) => {
                 self.counters.read_only_rejections += 1;
+                Response::NotApplied(None)
+            }
+            Reply::Written(_) if is_wrong => {
+                self.counters.wrong_responses += 1;
+                Response::Unknown
+            }
+            Reply::Rejected(Rejection::Disputed { .. }) => {
+                self.counters.disputed_writes += 1;
                 Response::NotApplied(None)
             }
             Reply::Written(outcome) => response_of(&outcome),

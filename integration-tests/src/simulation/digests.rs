@@ -30,6 +30,7 @@ impl World {
         state: &PartitionState,
     ) {
         let partition = group.partition().expect("group 0 has no digest");
+        self.note_digest(number, group, index);
         let bits = PartitionBits::new(self.setup.partition_bits).expect("few partitions");
         let disk = &self.nodes[number].disk;
         let mut digest = disk.partition_digest(partition, generation, state, bits);

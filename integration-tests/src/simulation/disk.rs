@@ -166,6 +166,8 @@ pub struct Disk {
     damaged: BTreeSet<(PartitionId, Generation)>,
     /// The generations that have one unreadable range.
     holes: BTreeMap<(PartitionId, Generation), Hole>,
+    /// The partitions whose holes have become readable again.
+    recovered: BTreeSet<PartitionId>,
     /// The rows at the last flush. A later hole does not affect them.
     flushed: BTreeMap<(PartitionId, Generation), FlushedRows>,
     /// The cache miss rate per thousand reads, and the generator that picks the misses.
@@ -270,8 +272,57 @@ impl Disk {
         };
         let generation = (partition, table.record.generation);
         let applied = table.progress.applied.index;
-        self.flushed.insert(generation, FlushedRows { applied, rows: self.all_rows(partition) });
+        let below = self.flushed.remove(&generation).map(|it| it.rows).unwrap_or_default();
+        let rows = self.all_rows(partition);
+        let flushed = FlushedRows { applied, rows, below, ..FlushedRows::default() };
+        self.flushed.insert(generation, flushed);
         self.synced(self.written());
+    }
+
+    /// Returns a partition's rows at its last flush.
+    pub fn flushed(&mut self, partition: PartitionId) -> Option<&mut FlushedRows> {
+        let table = self.visible.replicas.get(&GroupId::of_partition(partition))?;
+        self.flushed.get_mut(&(partition, table.record.generation))
+    }
+
+    /// Makes a range unreadable in the files of the last flush. Returns false if there are none.
+    pub fn damage_flushed_range(&mut self, partition: PartitionId, range: RowRange) -> bool {
+        let Some((generation, _)) = self.visible.current(partition) else { return false };
+        let Some(flushed) = self.flushed.remove(&(partition, generation)) else { return false };
+
+        let hole = Hole { range, since: flushed.applied, rewritten: flushed.written, older: None };
+        self.holes.insert((partition, generation), hole);
+        self.synced(self.written());
+        true
+    }
+
+    /// Makes all unreadable ranges readable again. Returns false if no current generation had one.
+    pub fn end_read_errors(&mut self) -> bool {
+        let was_damaged = self.holes.keys().any(|(partition, _)| self.is_damaged(*partition));
+        let holes = std::mem::take(&mut self.holes);
+        self.recovered.extend(holes.into_keys().map(|(partition, _)| partition));
+        was_damaged
+    }
+
+    /// Returns whether a read of a partition fails, or has failed before its error passed.
+    #[must_use]
+    pub fn may_fail_reads(&self, partition: PartitionId) -> bool {
+        self.is_damaged(partition) || self.recovered.contains(&partition)
+    }
+
+    /// Replaces or removes a record durably, without the core's knowledge.
+    pub fn replace_record(
+        &mut self,
+        generation: (PartitionId, Generation),
+        key: &Bytes,
+        row: Option<Bytes>,
+    ) {
+        self.synced(self.written());
+        for tables in [&mut self.visible, &mut self.durable] {
+            let records = &mut tables.data.entry(generation).or_default().records;
+            records.remove(key);
+            records.extend(row.clone().map(|row| (key.clone(), row)));
+        }
     }
 
     /// Returns the unreadable range of a partition's current generation.
@@ -298,6 +349,7 @@ impl Disk {
     #[must_use]
     pub fn was_damaged(&self, partition: PartitionId) -> bool {
         self.damaged.iter().chain(self.holes.keys()).any(|(of, _)| *of == partition)
+            || self.recovered.contains(&partition)
     }
 
     /// Erases the disk.
@@ -486,9 +538,15 @@ impl Store for Disk {
             self.visible.apply(op, &mut dropped);
             if let WriteOp::PutRecord { partition, generation, key, .. }
             | WriteOp::DeleteRecord { partition, generation, key } = op
-                && let Some(hole) = self.holes.get_mut(&(*partition, generation.without_system()))
             {
-                hole.rewritten.insert(RowKey::new(*generation != generation.without_system(), key));
+                let data = (*partition, generation.without_system());
+                let row = || RowKey::new(*generation != generation.without_system(), key);
+                if let Some(hole) = self.holes.get_mut(&data) {
+                    hole.rewritten.insert(row());
+                }
+                if let Some(flushed) = self.flushed.get_mut(&data) {
+                    flushed.written.insert(row());
+                }
             }
         }
         self.dropped_entries.extend(dropped.into_iter().map(|(group, it)| ((group, it.index), it)));

@@ -4,6 +4,7 @@
 //! - [`world`]: the event queue and simulated time; [`lifecycle`]: starts, pauses and crashes;
 //! - [`turn`]: core turns, and the driver that executes their effects;
 //! - [`disk`]: visible and durable disk state; [`rebuilds`]: unreadable ranges and their repair;
+//! - [`wrong_rows`]: replicas that differ silently, until a comparison finds them;
 //! - [`clients`], [`journal`], [`watchers`], [`nemesis`], [`operator`]: the workload and the
 //!   faults;
 //! - [`wall_clocks`]: wrong clocks, their steps and their corrections;
@@ -18,8 +19,10 @@
 pub mod clients;
 pub mod copied_disks;
 mod cores;
+mod data_operator;
 mod decisions;
 pub mod digests;
+mod discards;
 pub mod disk;
 mod event_log;
 pub mod fixtures;
@@ -48,6 +51,7 @@ pub mod upgrade;
 pub mod wall_clocks;
 pub mod watchers;
 pub mod world;
+pub mod wrong_rows;
 
 pub use profile::{Profile, Setup};
 pub use report::{Counters, Outcome, Violation};

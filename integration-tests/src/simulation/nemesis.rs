@@ -41,9 +41,15 @@ enum Fault {
     WritePressure,
     Damage,
     DamageRanges,
+    DamageEverywhere,
+    DamageFiles,
+    EndReadErrors,
+    Flush,
+    RewriteRows,
+    WrongRows,
 }
 
-fn weights(fault_weights: &FaultWeights) -> [(u64, Fault); 25] {
+fn weights(fault_weights: &FaultWeights) -> [(u64, Fault); 31] {
     [
         (fault_weights.kill, Fault::Kill),
         (fault_weights.power, Fault::Power),
@@ -70,6 +76,12 @@ fn weights(fault_weights: &FaultWeights) -> [(u64, Fault); 25] {
         (fault_weights.fill_disk, Fault::WritePressure),
         (fault_weights.damage, Fault::Damage),
         (fault_weights.damage_ranges, Fault::DamageRanges),
+        (fault_weights.damage_everywhere, Fault::DamageEverywhere),
+        (fault_weights.damage_files, Fault::DamageFiles),
+        (fault_weights.end_read_errors, Fault::EndReadErrors),
+        (fault_weights.flush, Fault::Flush),
+        (fault_weights.rewrite_rows, Fault::RewriteRows),
+        (fault_weights.wrong_rows, Fault::WrongRows),
     ]
 }
 
@@ -183,6 +195,12 @@ impl World {
                     self.damage_range(node, self.keys[index].partition);
                 }
             }
+            Fault::DamageEverywhere => self.damage_everywhere(),
+            Fault::DamageFiles => self.damage_files(any),
+            Fault::EndReadErrors => self.end_read_errors(any),
+            Fault::Flush => self.flush_all(),
+            Fault::RewriteRows => self.rewrite_rows(any),
+            Fault::WrongRows => self.corrupt_replicas(),
             Fault::LoseNode => {
                 if !self.nodes[any].lost && self.may_lose(any) {
                     self.counters.nodes_lost += 1;

@@ -75,6 +75,7 @@ pub struct ObservedReplica {
     /// Whether the replica was leading from outside its configuration.
     pub outside: bool,
     pub generation: Generation,
+    pub needs_snapshot: bool,
 }
 
 /// A running process.

@@ -74,6 +74,18 @@ pub struct FaultWeights {
     pub damage: u64,
     /// Make a different range of a partition unreadable on each node.
     pub damage_ranges: u64,
+    /// Make one range of a partition unreadable on all nodes.
+    pub damage_everywhere: u64,
+    /// Make one range unreadable on all nodes, in files of different periods.
+    pub damage_files: u64,
+    /// Make the unreadable ranges of a node readable again.
+    pub end_read_errors: u64,
+    /// Move the rows of all replicas to files.
+    pub flush: u64,
+    /// Write some rows of a node again, as the repair of another partition does.
+    pub rewrite_rows: u64,
+    /// Silently change or delete a row on one or two replicas.
+    pub wrong_rows: u64,
 }
 
 /// The faults and workload of a run. Times are in nanoseconds.
@@ -381,6 +393,24 @@ impl Profile {
     #[must_use]
     pub fn has_transactions(&self) -> bool {
         !self.burst_interval.is_empty()
+    }
+
+    /// Returns whether replicas can differ silently.
+    #[must_use]
+    pub fn has_wrong_rows(&self) -> bool {
+        self.fault_weights.wrong_rows > 0
+    }
+
+    /// Returns whether rows can be unreadable on all replicas.
+    #[must_use]
+    pub fn has_discards(&self) -> bool {
+        self.fault_weights.damage_everywhere > 0 || self.fault_weights.damage_files > 0
+    }
+
+    /// Returns whether the nemesis injects faults that need an operator's scrub, choice or discard.
+    #[must_use]
+    pub fn has_data_operator(&self) -> bool {
+        !self.fault_interval.is_empty() && (self.has_wrong_rows() || self.has_discards())
     }
 
     /// Returns the profile for a seed.

@@ -5,10 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kvcore::configuration::Member;
 use kvcore::partition::RecordMap;
-use kvcore::rebuild::{Merge, Outcome, Page, RowKey, RowQuery, RowRange, Source, SourcePage, Task};
+use kvcore::rebuild::{
+    Merge, Outcome, Page, Rebuilt, RowKey, RowQuery, RowRange, Source, SourcePage, Task,
+};
 use kvcore::{Event, Generation, GroupId, LogIndex};
 use placement::PartitionId;
 
+use super::discards::PendingDiscard;
 use super::disk::Disk;
 use super::world::World;
 
@@ -28,10 +31,32 @@ pub struct Hole {
 }
 
 /// A generation's rows as of an applied index.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct FlushedRows {
     pub applied: LogIndex,
     pub rows: BTreeMap<RowKey, Bytes>,
+    /// The rows as of the flush before.
+    pub below: BTreeMap<RowKey, Bytes>,
+    /// The rows that were written after the flush.
+    pub written: BTreeSet<RowKey>,
+    /// Whether the store has recorded a rewrite since. It then never ignores newer files.
+    pub has_recorded_rewrite: bool,
+}
+
+impl FlushedRows {
+    /// Moves a row to a newer file with its current value, and removes the file that had it. That
+    /// uncovers its previous version.
+    pub fn rewrite(&mut self, row: &RowKey) {
+        self.rows.remove(row);
+        self.rows.extend(self.below.get(row).map(|older| (row.clone(), older.clone())));
+        self.written.insert(row.clone());
+        self.has_recorded_rewrite = true;
+    }
+
+    /// Returns whether the flush covers every row that a query needs, unless it was rewritten.
+    fn is_recent_enough(&self, query: &RowQuery) -> bool {
+        query.unchanged_since.is_some_and(|since| since <= self.applied)
+    }
 }
 
 impl Hole {
@@ -66,8 +91,7 @@ impl Disk {
         let mut all = self.all_rows(partition);
         let mut hole = self.hole(partition).filter(|hole| hole.range.to > range.from);
         let older = hole.as_ref().and_then(|hole| hole.older.clone());
-        let suffices =
-            |older: &FlushedRows| query.unchanged_since.is_some_and(|since| since <= older.applied);
+        let suffices = |it: &FlushedRows| it.is_recent_enough(query) && !it.has_recorded_rewrite;
         if let Some(older) = older.filter(suffices) {
             all = older.rows;
             hole = None;
@@ -125,7 +149,43 @@ impl World {
         }
     }
 
+    /// Moves the rows of all readable replicas to files.
+    pub(super) fn flush_all(&mut self) {
+        for partition in self.initial_state.ring.partition_bits().partitions() {
+            for node in self.nodes.iter_mut().filter(|node| !node.disk.is_damaged(partition)) {
+                node.disk.flush(partition);
+            }
+        }
+    }
+
+    /// Writes some flushed rows of each of a node's replicas again, as a repair does for the replicas that
+    /// share a damaged file.
+    pub(super) fn rewrite_rows(&mut self, node: usize) {
+        for partition in self.initial_state.ring.partition_bits().partitions() {
+            let Some(flushed) = self.nodes[node].disk.flushed(partition) else { continue };
+            let rows: Vec<RowKey> = flushed.rows.keys().cloned().collect();
+            for row in rows.iter().filter(|_| self.rng.chance(700)) {
+                flushed.rewrite(row);
+                self.counters.rows_rewritten += 1;
+            }
+        }
+    }
+
+    /// Makes one range unreadable in the flushed files of one node, and in the newer files of the others.
+    pub(super) fn damage_files(&mut self, with_old_file: usize) {
+        let Some((partition, range)) = self.pick_readable_range() else { return };
+        if !self.nodes[with_old_file].disk.damage_flushed_range(partition, range.clone()) {
+            return;
+        }
+
+        for node in &mut self.nodes {
+            self.counters.ranges_damaged +=
+                u64::from(node.disk.damage_range(partition, range.clone()));
+        }
+    }
+
     pub(super) fn start_rebuild(&mut self, number: usize, task: Task) {
+        self.note_rebuild(number, &task);
         let group = GroupId::of_partition(task.partition);
         let generation = task.generation;
         if let Some(process) = &mut self.nodes[number].process {
@@ -183,6 +243,10 @@ impl World {
             let is_older = page.applied < basis.index;
             let is_damaged =
                 disk.hole(partition).is_some_and(|it| it.range.contains(&query.range.from));
+            let older = disk.hole(partition).and_then(|hole| hole.older).filter(|_| is_damaged);
+            let is_outdated =
+                |it: FlushedRows| it.is_recent_enough(&query) && it.has_recorded_rewrite;
+            self.counters.older_files_outdated += u64::from(older.is_some_and(is_outdated));
             if overlay.add(page) && overlay.is_complete() {
                 self.counters.pages_from_older_replicas += u64::from(is_older);
                 self.counters.pages_from_older_files += u64::from(is_damaged);
@@ -203,12 +267,19 @@ impl World {
     fn finish_rebuild(&mut self, number: usize, Rebuild { merge, rows }: Rebuild) -> Outcome {
         let Task { partition, generation, .. } = *merge.task();
         let outcome = merge.finish();
-        if let Outcome::Rebuilt(_) = outcome {
+        if let Outcome::Rebuilt(rebuilt) = &outcome {
             self.counters.rebuilds += 1;
             let node = &mut self.nodes[number];
             node.disk.ingest(partition, generation, &rows);
             let process = node.process.as_mut().expect("it runs the rebuild");
-            process.rebuilt.insert((GroupId::of_partition(partition), generation));
+            let group = GroupId::of_partition(partition);
+            process.rebuilt.insert((group, generation));
+
+            if !rebuilt.discarded.is_empty() {
+                let pending = PendingDiscard { generation, rebuilt: Rebuilt::clone(rebuilt), rows };
+                self.pending_discards.insert((number, group), pending);
+                self.disrupt_repair(number);
+            }
         }
         outcome
     }

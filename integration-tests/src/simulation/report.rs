@@ -216,7 +216,6 @@ counters! {
     automatic_replacements,
     automatic_joins,
     automatic_discards,
-    replicas_outvoted,
     /// Upgrades finished.
     upgrades_finished,
     /// View changes, summed over all nodes.
@@ -255,6 +254,50 @@ counters! {
     damage_met,
     /// Replicas whose data was replaced.
     damage_mended,
+    /// Rows that were silently changed or deleted.
+    rows_corrupted,
+    /// Faults that made only a leader wrong.
+    leaders_corrupted,
+    /// Faults that made only a follower wrong.
+    followers_corrupted,
+    /// Faults that made only an old owner wrong.
+    old_owners_corrupted,
+    /// Transfers of snapshots with wrong rows.
+    wrong_snapshots,
+    /// Reads that do not count, because they may have used a wrong record.
+    wrong_reads,
+    /// Write responses that do not count, because their leader was wrong.
+    wrong_responses,
+    /// Partitions whose voters were all wrong at once.
+    last_right_voters_lost,
+    /// Replicas that applied a verdict against them.
+    replicas_outvoted,
+    /// Writes rejected because their key was disputed.
+    disputed_writes,
+    /// Reads that failed while their key was disputed.
+    disputed_reads,
+    /// Replicas whose data the operator replaced to end a dispute.
+    replicas_chosen_against,
+    /// Starts of replicas that need a snapshot.
+    restarts_needing_snapshots,
+    /// Power failures that followed a step of a repair.
+    repairs_disrupted,
+    /// Promises to wait for a discarder's snapshot.
+    discard_promises,
+    /// Promises that ended without a snapshot.
+    promises_released,
+    /// Discards that became durable.
+    discards,
+    /// Discards after which the log had further entries.
+    discards_before_entries,
+    /// Keys that discards removed.
+    keys_discarded,
+    /// Nodes whose unreadable ranges became readable.
+    read_errors_ended,
+    /// Rows that were written again with their current values.
+    rows_rewritten,
+    /// Pages that older files could have supplied, if no rows had been written again.
+    older_files_outdated,
     /// Requests of the transactional workload that succeeded.
     transactions_committed,
     /// Requests of the transactional workload whose condition failed.

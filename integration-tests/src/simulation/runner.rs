@@ -74,6 +74,7 @@ impl World {
             self.await_write(*group, until)?;
         }
         self.i12_every_plan_ends()?;
+        self.i28_wrong_replicas_are_repaired()?;
         self.i20_transactions_leave_nothing_behind()?;
         let until = self.now + SERVE_TIMEOUT;
         for group in &groups {

@@ -40,6 +40,7 @@ impl World {
         let id = SnapshotId(self.snapshots);
         let source = self.nodes[number].id;
         let large = self.setup.large;
+        self.note_snapshot_built(number, group, id);
 
         let tables = self.nodes[number].disk.visible();
         let is_damaged = group
@@ -97,6 +98,7 @@ impl World {
         manifest: SnapshotManifest,
         generation: Generation,
     ) {
+        self.note_transfer((self.nodes[number].id, group, generation), manifest.id);
         let node = &mut self.nodes[number];
         let (of, chunks) =
             node.disk.partial.entry((group, generation)).or_insert_with(|| (manifest.clone(), 0));

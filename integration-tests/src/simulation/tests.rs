@@ -3,6 +3,7 @@
 mod advice;
 mod clocks;
 mod damage;
+mod discards;
 mod disks;
 mod faults;
 mod histories;
@@ -24,4 +25,5 @@ mod test_cluster;
 mod timeouts;
 mod transactions;
 mod transfers;
+mod verdicts;
 mod watches;

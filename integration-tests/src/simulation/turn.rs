@@ -89,6 +89,7 @@ impl World {
             }
         }
 
+        self.i28_an_outvoted_replica_sends_no_data(number, &effects)?;
         match self.histories.is_some() {
             true => self.audit_histories(number)?,
             false => self.audit(number, &installing)?,
@@ -247,9 +248,14 @@ impl World {
             Effect::Alarm(Alarm::UnreadableData { group, reason: _ })
                 if group
                     .partition()
-                    .is_some_and(|partition| self.nodes[number].disk.is_damaged(partition)) =>
+                    .is_some_and(|partition| self.nodes[number].disk.may_fail_reads(partition)) =>
             {
                 self.counters.damage_met += 1;
+            }
+            Effect::Alarm(Alarm::ReplicasDiffer { group, .. })
+                if self.has_compared_wrong_rows(number, group) =>
+            {
+                self.i28_a_verdict_is_safe(number, group)?;
             }
             Effect::Alarm(Alarm::ReplicasDiffer { group, node: Some(node), range: _ })
                 if group.partition().is_some_and(|partition| self.was_damaged(node, partition)) =>
@@ -358,7 +364,7 @@ impl World {
         self.record_trace(5, &[to, number as u64]);
         i8_a_leader_outside_serves_nothing(&pending, &reply)?;
         match pending.requester {
-            Requester::Client(attempt) => self.handle_client_reply(attempt, reply),
+            Requester::Client(attempt) => self.handle_client_reply(number, attempt, reply),
             Requester::Transfer => match reply {
                 Reply::Done => self.counters.transfers += 1,
                 _ => self.counters.transfers_given_up += 1,

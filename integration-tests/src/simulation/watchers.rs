@@ -199,6 +199,7 @@ impl World {
         prefixes: Option<&Prefixes>,
     ) -> EventsFound {
         let page_events = 1 << self.rng.index(8);
+        let number = node;
         let node = &self.nodes[node];
         let gates = &node.process.as_ref().expect("tasks end with their process").gates;
         let tables = node.disk.visible();
@@ -212,6 +213,14 @@ impl World {
                 found.unserved.push(partition);
                 continue;
             };
+            // A node reads nothing through the closed gate of a discard that is not durable. A replica
+            // with wrong versions has wrong events, which I13 does not cover.
+            let has_new_discard =
+                replica.progress.state.discards > self.oracle.state(group).discards;
+            if has_new_discard || self.taint(number, group).is_some_and(|it| it.has_diverged) {
+                found.unserved.push(partition);
+                continue;
+            }
             if !gate.keeps_up(node.clock.local(self.now), SILENCE_MAX) {
                 found.unserved.push(partition);
             }

@@ -17,11 +17,13 @@ use placement::NodeId;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::clients::{Attempt, Client, Request, Response};
+use super::discards::PendingDiscard;
 use super::disk::Disk;
 use super::event_log::log;
 use super::fixtures::{Key, allocated_replicas, bootstrap_cluster, keys, node_id};
 use super::invariants::histories::Histories;
 use super::invariants::oracle::Oracle;
+use super::invariants::verdicts::Verdicts;
 use super::nemesis::Triggers;
 use super::network::{Envelope, Network};
 use super::node::{Clock, SimNode};
@@ -32,6 +34,7 @@ use super::rng::Rng;
 use super::transactions::{Oneshot, TaskId, Transactions};
 use super::wall_clocks::{ClockFaults, WallClocks};
 use super::watchers::Watcher;
+use super::wrong_rows::WrongRows;
 
 /// Cache misses per thousand reads, assigned to nodes round-robin. The state of a replica must not
 /// depend on its cache.
@@ -86,6 +89,10 @@ pub(crate) enum SimEvent {
     DuplicateCommand(ClusterCommand),
     /// The operator takes its next action.
     Operator,
+    /// The operator who looks after the data takes its next action.
+    DataOperator,
+    /// A node's unreadable ranges become readable.
+    ReadErrorsEnd { node: usize },
 }
 
 /// A value that was read.
@@ -165,6 +172,12 @@ pub struct World {
     pub(super) triggers: Triggers,
     /// Set in runs with copied disks, which have no single history for the oracle to track.
     pub(super) histories: Option<Histories>,
+    pub(super) wrong_rows: WrongRows,
+    pub(super) verdicts: Verdicts,
+    /// Whether the operator has stopped to request scrubs, at the end of a run.
+    pub(super) are_scrubs_over: bool,
+    /// The last discard of each node in each group.
+    pub(super) pending_discards: BTreeMap<(usize, GroupId), PendingDiscard>,
     queue: BTreeMap<(u64, u64), SimEvent>,
     events_scheduled: u64,
     next_request: u64,
@@ -213,7 +226,7 @@ impl World {
         let mut world = Self {
             now: 0,
             network: Network::default(),
-            oracle: Oracle::new(&initial_state, setup.faults),
+            oracle: Oracle::new(&initial_state, setup.faults, setup.profile.has_wrong_rows()),
             transactions: Transactions::new(&setup),
             wall_clocks: WallClocks::new(&setup),
             wiped_disks: Vec::new(),
@@ -240,6 +253,10 @@ impl World {
             is_upgraded,
             triggers: Triggers::default(),
             histories: None,
+            wrong_rows: WrongRows::default(),
+            verdicts: Verdicts::default(),
+            are_scrubs_over: false,
+            pending_discards: BTreeMap::new(),
             queue: BTreeMap::new(),
             events_scheduled: 0,
             next_request: 0,
@@ -273,6 +290,9 @@ impl World {
         }
         if !self.setup.profile.operator_interval.is_empty() {
             self.at(1500 * MILLIS, SimEvent::Operator);
+        }
+        if self.setup.profile.has_data_operator() {
+            self.at(2 * SECONDS, SimEvent::DataOperator);
         }
     }
 
@@ -405,6 +425,8 @@ impl World {
             SimEvent::Nemesis => self.nemesis(),
             SimEvent::DuplicateCommand(command) => self.duplicate_arrives(command),
             SimEvent::Operator => self.operator_step(),
+            SimEvent::DataOperator => self.data_operator_step(),
+            SimEvent::ReadErrorsEnd { node } => self.end_read_errors(node),
         }
         Ok(())
     }
@@ -449,6 +471,8 @@ impl World {
             | SimEvent::PowerFails { .. }
             | SimEvent::Nemesis
             | SimEvent::DuplicateCommand(_)
+            | SimEvent::DataOperator
+            | SimEvent::ReadErrorsEnd { .. }
             | SimEvent::Operator => return Some(sim_event),
         };
 
@@ -547,6 +571,12 @@ impl World {
                 ));
                 if it.is_damaged {
                     lines.push(format!("n{number}: it is damaged, and lacks {:?}", it.unreadable));
+                }
+                if let Some(need) = it.needs_snapshot {
+                    lines.push(format!("n{number}: it needs a snapshot: {need:?}"));
+                }
+                if self.is_wrong(number, it.group) {
+                    lines.push(format!("n{number}: it is wrong; dispute {:?}", it.state.dispute));
                 }
             }
         }

@@ -9,3 +9,4 @@ pub mod plans;
 pub mod replicas;
 pub mod serial;
 pub mod transactions;
+pub(super) mod verdicts;

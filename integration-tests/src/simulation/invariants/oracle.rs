@@ -4,6 +4,8 @@
 //! (I4) and reach the same state (I5). The oracle also applies the entries itself, so the next
 //! audit detects a snapshot or restart that changed the state.
 
+mod discards;
+mod verdicts;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +15,10 @@ use bytes::Bytes;
 use kvcore::cluster::{self, ClusterCommand, ClusterState, CommandId};
 use kvcore::configuration::Configuration;
 use kvcore::partition::{
-    Command, Digest, EntryPayload, PartitionState, Record, RecordMap, WriteOutcome,
+    Command, Digest, EntryPayload, PartitionState, RangeSet, Record, RecordMap, WriteOutcome,
 };
 use kvcore::{Faults, GroupId, LogIndex, ReplicaId, Revision, Version, codec};
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{Entry, EntryType};
 use xxhash_rust::xxh3::xxh3_64;
@@ -51,6 +53,14 @@ struct Group {
     first_applied_at: Vec<u64>,
     /// The digest of the state after each entry.
     digests: Vec<Digest>,
+    /// The digests that discards have replaced, with their indexes.
+    digests_before_discards: Vec<(u64, Digest)>,
+    /// The state after each entry, in runs with wrong rows.
+    states: Vec<(PartitionState, RecordMap)>,
+    /// The nodes that the verdicts at each index have outvoted.
+    outvoted: BTreeMap<LogIndex, Vec<NodeId>>,
+    /// The disputed keys, and when they last changed.
+    dispute_since: (RangeSet, u64),
     /// The observed configurations, by applied index.
     configurations: BTreeMap<u64, Configuration>,
     state: PartitionState,
@@ -68,6 +78,8 @@ struct Group {
 pub struct Oracle {
     pub transactions: TransactionOracle,
     faults: Faults,
+    /// Whether to keep the state after each entry.
+    keeps_states: bool,
     groups: BTreeMap<GroupId, Group>,
     writes: BTreeMap<Bytes, Vec<AppliedWrite>>,
     /// The key and version of each stored value.
@@ -129,13 +141,13 @@ impl Group {
 impl Oracle {
     /// Creates an oracle for a cluster that bootstraps with this state.
     #[must_use]
-    pub fn new(initial_state: &Arc<ClusterState>, faults: Faults) -> Self {
+    pub fn new(initial_state: &Arc<ClusterState>, faults: Faults, keeps_states: bool) -> Self {
         let transactions = TransactionOracle::new(transaction_keys(initial_state));
         let (groups, writes, values) = Default::default();
         // The reference shares the faults of transactions, so that their consequences show. It
         // keeps its idempotency records, so that a replica without them differs from it.
         let faults = Faults { writes_forgotten: false, ..faults };
-        let mut oracle = Self { transactions, faults, groups, writes, values };
+        let mut oracle = Self { transactions, faults, keeps_states, groups, writes, values };
         for group in initial_state.groups() {
             let mut known = Group::starting_at(1);
             if group == GroupId::CLUSTER {
@@ -298,6 +310,9 @@ impl Oracle {
 
         let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
         known.digests.push(known.rows.digest(&known.state));
+        if self.keeps_states {
+            known.states.push((known.state, known.rows.clone()));
+        }
         Ok(())
     }
 
@@ -313,7 +328,16 @@ impl Oracle {
         let tracked = self.transactions.tracks(&command).then(|| command.clone());
         let is_expiry = matches!(command, Command::Expire { .. });
         let changes = known.changes.len();
+        let disputed = known.state.disputed();
+        let disputed_key = command.keys().find(|key| disputed.contains(key)).cloned();
         let outcome = known.apply(command, self.faults);
+
+        if let WriteOutcome::Compared { verdict: Some(verdict), .. } = &outcome {
+            known.note_verdict(verdict, now);
+        }
+        if let Some(key) = disputed_key.filter(|_| known.changes.len() > changes) {
+            return Err(Violation::new("I28", format!("{key:?} is disputed, and was written")));
+        }
 
         if !is_expiry && known.changes.len() > changes {
             self.transactions.note_write(partition);
@@ -337,6 +361,9 @@ impl Oracle {
     ) -> Result<(), Violation> {
         let known = &self.groups[&group];
         let Some(position) = known.position(applied) else { return Ok(()) };
+        if known.digests_before_discards.contains(&(applied, digest)) {
+            return Ok(());
+        }
         let expected = known.digests.get(position).copied();
         i5_one_digest_per_index(group, applied, digest, expected, node_name)
     }

@@ -16,7 +16,10 @@ impl World {
     pub fn audit_start(&mut self, number: usize) -> Result<(), Violation> {
         let Some(process) = &self.nodes[number].process else { return Ok(()) };
         for summary in process.core.summaries() {
+            self.learn_discard(number, &summary)?;
             self.audit_state(number, &summary)?;
+            self.audit_trust(number, &summary)?;
+            self.counters.restarts_needing_snapshots += u64::from(summary.needs_snapshot.is_some());
             let process = self.nodes[number].process.as_mut().expect("it runs");
             process.observed.insert(summary.group, seen(&summary));
         }
@@ -29,6 +32,7 @@ impl World {
         let summaries = process.core.summaries();
         for summary in &summaries {
             self.stale_reads_never_understate_their_age(number, summary.group)?;
+            self.learn_discard(number, summary)?;
             let before = self.nodes[number]
                 .process
                 .as_ref()
@@ -46,6 +50,8 @@ impl World {
                 )?;
             }
             self.audit_entries(number, summary, before, installing)?;
+            self.note_verdicts(number, summary, before);
+            self.note_promise(number, summary, before);
             // I25: a rebuild changes the generation, but not the state at the applied index.
             let data = (summary.applied, summary.generation);
             if before.is_none_or(|before| (before.applied, before.generation) != data) {
@@ -56,6 +62,10 @@ impl World {
 
             let process = self.nodes[number].process.as_mut().expect("it runs");
             process.observed.insert(summary.group, seen(summary));
+        }
+
+        for summary in &summaries {
+            self.audit_trust(number, summary)?;
         }
 
         let holds = |group: GroupId, seen: &ObservedReplica| {
@@ -71,6 +81,12 @@ impl World {
         }
 
         i6_epochs_never_decrease(self, number)
+    }
+
+    /// Checks that a replica does not serve data that is known to be wrong or outdated.
+    fn audit_trust(&self, number: usize, summary: &GroupSummary) -> Result<(), Violation> {
+        self.i25_serving_replicas_have_every_discard(number, summary)?;
+        self.i28_an_outvoted_replica_is_closed(number, summary)
     }
 
     /// Checks that a replica has applied every entry that was visible to clients before its
@@ -112,7 +128,8 @@ impl World {
 
         // A damaged replica may install a snapshot at the index that it has already applied.
         let disk = &self.nodes[number].disk;
-        let was_damaged = group.partition().is_some_and(|partition| disk.was_damaged(partition));
+        let was_damaged = group.partition().is_some_and(|partition| disk.was_damaged(partition))
+            || before.is_some_and(|before| before.needs_snapshot);
         let is_ahead = truncated > applied_before || was_damaged && truncated == applied_before;
         let installed = installing.contains(&group) && is_ahead;
 
@@ -170,7 +187,10 @@ impl World {
             Some(partition) => tables.digest(partition),
             None => tables.cluster.as_ref().map(|state| digest_of_cluster(state)),
         };
-        if let Some(digest) = digest.filter(|_| applied > 0) {
+        // A discard's rows are checked once it is durable.
+        let is_exempt =
+            self.update_taint(number, group) || self.pending_discard(number, summary).is_some();
+        if let Some(digest) = digest.filter(|_| applied > 0 && !is_exempt) {
             self.oracle.check_digest(group, applied, digest, &node_name)?;
         }
         if applied > 0 {
@@ -304,6 +324,7 @@ fn seen(summary: &GroupSummary) -> ObservedReplica {
         role: summary.role,
         outside: is_outside(summary),
         generation: summary.generation,
+        needs_snapshot: summary.needs_snapshot.is_some(),
     }
 }
 

@@ -10,11 +10,11 @@ use migration::Step;
 
 use super::seeds::{run_all, seeds};
 use super::test_cluster::{PARTITION, TestCluster, group, serving_leader, stored};
-use crate::simulation::profile::{FaultWeights, Profile, SECONDS};
+use crate::simulation::profile::{FaultWeights, MILLIS, Profile, SECONDS};
 use crate::simulation::{Setup, World, run};
 
 const SEEDS: u64 = 96;
-const KEYS: [&str; 3] = ["a", "b", "c"];
+pub const KEYS: [&str; 3] = ["a", "b", "c"];
 
 fn setup(seed: u64) -> Setup {
     let fault_weights = FaultWeights {
@@ -46,8 +46,67 @@ fn every_invariant_holds_while_ranges_are_unreadable_on_every_replica() {
     assert!(counters.rebuilds > 0 && counters.pages_from_older_replicas > 0, "{counters}");
 }
 
-fn with_keys(spares: usize) -> TestCluster {
-    let profile = Profile { clients: 0, ..Profile::calm() };
+/// Replicas lose one range in files of different periods, some of which hold rewritten rows.
+fn setup_with_rewrites(seed: u64) -> Setup {
+    let fault_weights = FaultWeights {
+        flush: 6,
+        rewrite_rows: 5,
+        damage_files: 4,
+        kill: 1,
+        power: 1,
+        ..FaultWeights::default()
+    };
+    let setup = Setup { spares: 0, ..setup(seed) };
+    // Few clients, so that some rows stay unchanged between two faults.
+    let profile = Profile {
+        fault_weights,
+        operator_interval: 0..0,
+        fault_interval: 20 * MILLIS..300 * MILLIS,
+        think_time: 50 * MILLIS..400 * MILLIS,
+        ..setup.profile.clone()
+    };
+    Setup { profile, ..setup }
+}
+
+#[test]
+fn every_invariant_holds_while_newer_files_have_rewritten_rows() {
+    let (counters, failures) = run_all(seeds(SEEDS), setup_with_rewrites, run);
+    println!("{counters}");
+
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    assert!(counters.pages_from_older_files > 0 && counters.older_files_outdated > 0, "{counters}");
+}
+
+#[test]
+fn a_store_that_ignores_a_file_with_rewritten_rows_is_noticed() {
+    for is_recorded in [true, false] {
+        let mut cluster = with_keys(0);
+        let leader = cluster.leader();
+        cluster.world.flush_all();
+        cluster.write(leader, "a", "new");
+        cluster.run(SECONDS);
+        cluster.world.flush_all();
+
+        for follower in cluster.followers() {
+            let disk = &mut cluster.world.nodes[follower].disk;
+            let flushed = disk.flushed(PARTITION).expect("it was flushed");
+            flushed.rewrite(&range_of("a").from);
+            flushed.has_recorded_rewrite = is_recorded;
+        }
+        (0..3).for_each(|node| damage(&mut cluster, node, "a"));
+        (0..3).for_each(|node| notice(&mut cluster, node));
+
+        let violation = cluster.world.run_for(10 * SECONDS).err();
+        assert_eq!(violation.map(|it| it.invariant), (!is_recorded).then_some("I5"));
+    }
+}
+
+pub fn with_keys(spares: usize) -> TestCluster {
+    with_keys_in(Profile::calm(), spares)
+}
+
+pub fn with_keys_in(profile: Profile, spares: usize) -> TestCluster {
+    let profile = Profile { clients: 0, ..profile };
     let mut cluster = TestCluster::with(Setup { profile, spares, ..Setup::scripted(1) });
     for key in KEYS {
         cluster.write(cluster.leader(), key, "old");
@@ -61,22 +120,22 @@ fn range_of(key: &str) -> RowRange {
     RowRange { from: RowKey::new(false, key.as_bytes()), to: RowKey::new(false, &after) }
 }
 
-fn damage(cluster: &mut TestCluster, node: usize, key: &str) {
+pub fn damage(cluster: &mut TestCluster, node: usize, key: &str) {
     assert!(cluster.world.nodes[node].disk.damage_range(PARTITION, range_of(key)));
 }
 
 /// Makes a node find its damage, as a client's read would.
-fn notice(cluster: &mut TestCluster, node: usize) {
+pub fn notice(cluster: &mut TestCluster, node: usize) {
     let reason = "checksum mismatch".to_owned();
     cluster.world.deliver(node, Event::DataUnreadable { group: group(), reason });
 }
 
-fn is_healed(world: &World) -> bool {
+pub fn is_healed(world: &World) -> bool {
     let mut running = world.nodes.iter().filter(|node| node.is_running());
     running.all(|node| !node.disk.is_damaged(PARTITION)) && serving_leader(world, group()).is_some()
 }
 
-fn value(cluster: &TestCluster, node: usize, key: &str) -> Option<Bytes> {
+pub fn value(cluster: &TestCluster, node: usize, key: &str) -> Option<Bytes> {
     cluster.stored(node, key).map(|record| record.value)
 }
 
@@ -102,7 +161,7 @@ fn replicas_that_are_stuck_at_different_entries_recover_every_write() {
     cluster.heal_and_check();
 }
 
-fn offers_snapshot(world: &World, node: usize) -> bool {
+pub fn offers_snapshot(world: &World, node: usize) -> bool {
     !world.nodes[node].disk.snapshot_files.is_empty()
 }
 

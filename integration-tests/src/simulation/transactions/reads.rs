@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use bytes::Bytes;
+use kvcore::GroupId;
 use kvcore::partition::Record;
 use kvcore::routing::{RequestOptions, RouteError, reads};
 use kvcore::transaction::serve::{self, Cached, Store};
@@ -41,18 +42,32 @@ impl World {
                 let scan = task.read_by_scan(&key, Vec::from_iter(scanned), options.deadline);
                 scan.await.map_err(RouteError::WaitEnded)
             } else {
-                task.read(partition, key, options).await
+                task.read(partition, key.clone(), options).await
             };
-            task.check(move |world| world.respond_to_read(attempt, read));
+            task.check(move |world| world.respond_to_read(attempt, &key, read));
         });
     }
 
     fn respond_to_read(
         &mut self,
         attempt: Attempt,
+        key: &Bytes,
         read: Result<Option<Bytes>, RouteError<Error>>,
     ) -> Result<(), Violation> {
+        let request = &self.requests[attempt.request];
+        let invoked = request.invoked;
+        let group = GroupId::of_partition(self.keys[request.key].partition);
+        if read.is_ok() {
+            self.i28_a_disputed_key_is_not_read(group, key, invoked)?;
+        } else if self.oracle.disputed_since(group, key).is_some() {
+            self.counters.disputed_reads += 1;
+        }
+
         let response = match read {
+            Ok(_) if self.wrong_rows.was_misread(key, invoked) => {
+                self.counters.wrong_reads += 1;
+                Response::NotApplied(None)
+            }
             Ok(record) => {
                 let record = record.map(Record::decode).transpose();
                 let record = record.map_err(|error| Violation::new("codec", error.to_string()))?;

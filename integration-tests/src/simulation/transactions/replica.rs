@@ -121,8 +121,12 @@ impl Task {
         self.sleep(self.frame(|frame| frame.rng.within(&(MICROS..500 * MICROS)))).await;
         let node = self.node;
         let replica = replica.clone();
-        self.with(move |world| read(rows(world, node, &replica).unwrap_or(&RecordMap::default())))
-            .await
+        self.with(move |world| {
+            let group = GroupId::of_partition(replica.partition);
+            world.note_rows_read(node, group, replica.generation);
+            read(rows(world, node, &replica).unwrap_or(&RecordMap::default()))
+        })
+        .await
     }
 }
 

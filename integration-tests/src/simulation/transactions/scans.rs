@@ -126,7 +126,11 @@ impl Task {
                 && range.after.as_ref().is_none_or(|after| key > after)
                 && range.before.as_ref().is_none_or(|before| key < before)
         };
-        let list = async |replica| {
+        let list = async |replica: serve::Replica| {
+            // A key that is missing from a disputed range could have any name.
+            if !replica.gate.disputed().is_empty() {
+                return Err(Rejection::Disputed { partition });
+            }
             Ok(self.read_rows(&replica, |rows| Vec::from_iter(rows.records.keys().cloned())).await)
         };
         let mut keys = serve::as_leader(self, partition, 0, deadline, list).await?;

@@ -1,0 +1,124 @@
+//! I25: a discard loses only the unreadable keys, and no replica continues with them.
+
+use bytes::Bytes;
+use kvcore::Level;
+use kvcore::partition::Condition;
+
+use super::rebuilds::{damage, is_healed, value, with_keys};
+use super::seeds::{run_all, seeds};
+use super::test_cluster::{TestCluster, group};
+use crate::simulation::profile::{FaultWeights, MICROS, MILLIS, Profile, SECONDS};
+use crate::simulation::{Setup, World, run};
+
+const SEEDS: u64 = 96;
+
+fn setup(seed: u64) -> Setup {
+    let fault_weights = FaultWeights {
+        damage_everywhere: 8,
+        end_read_errors: 1,
+        kill: 1,
+        power: 1,
+        isolate: 1,
+        pause: 1,
+        stall: 1,
+        transfer_leader: 1,
+        interrupt_transfer: 2,
+        ..FaultWeights::default()
+    };
+    let profile = Profile {
+        fault_weights,
+        fault_interval: 300 * MILLIS..2 * SECONDS,
+        operator_interval: 0..0,
+        downtime: 5 * MILLIS..SECONDS,
+        sync: 100 * MICROS..10 * MILLIS,
+        think_time: 10 * MILLIS..80 * MILLIS,
+        length: 25 * SECONDS,
+        ..Profile::storm()
+    };
+
+    let nodes = Setup { initial_nodes: 3, spares: 0, zones: 3, ..Setup::of_seed(seed) };
+    Setup { profile, level: Level::NEWEST, partition_bits: 1, ..nodes }
+}
+
+#[test]
+fn every_invariant_holds_while_an_operator_discards_keys() {
+    let (counters, failures) = run_all(seeds(SEEDS), setup, run);
+    println!("{counters}");
+
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    for hits in [
+        counters.keys_discarded,
+        counters.discards_before_entries,
+        counters.promises_released,
+        counters.restarts_needing_snapshots,
+        counters.read_errors_ended,
+    ] {
+        assert!(hits > 0, "{counters}");
+    }
+}
+
+fn promised(world: &World) -> Vec<usize> {
+    let has_promised =
+        |node: &usize| world.summary(*node, group()).is_some_and(|it| it.needs_snapshot.is_some());
+    (0..world.nodes.len()).filter(has_promised).collect()
+}
+
+/// Makes "b" unreadable everywhere, with a conditional write of it in the log, and starts a discard.
+fn about_to_discard() -> TestCluster {
+    let mut cluster = with_keys(0);
+    (0..3).for_each(|node| damage(&mut cluster, node, "b"));
+    cluster.write_if(cluster.leader(), "b", "new", Condition::Present);
+    cluster.run(10 * SECONDS);
+
+    cluster.world.discard_unreadable();
+    cluster.wait_until("a promise", |world| !promised(world).is_empty());
+    cluster
+}
+
+fn restart_with_readable_rows(cluster: &mut TestCluster, node: usize) {
+    cluster.world.kill(node, 0);
+    cluster.world.end_read_errors(node);
+}
+
+fn assert_heals_with(mut cluster: TestCluster, expected: Option<&'static str>) {
+    cluster.wait_within(30 * SECONDS, "healthy replicas", |world| {
+        let is_healthy = |node| world.summary(node, group()).is_some_and(|it| !it.is_damaged);
+        is_healed(world) && (0..3).all(is_healthy)
+    });
+    cluster.run(SECONDS);
+
+    for node in 0..3 {
+        assert_eq!(value(&cluster, node, "a"), Some(Bytes::from("old")), "n{node}");
+        assert_eq!(value(&cluster, node, "b"), expected.map(Bytes::from), "n{node}");
+    }
+    cluster.heal_and_check();
+}
+
+#[test]
+fn a_replica_that_has_missed_a_discard_waits_for_its_snapshot_after_a_restart() {
+    let mut cluster = about_to_discard();
+    cluster.wait_until("the discard", |world| world.counters.discards > 0);
+
+    let waiting = promised(&cluster.world);
+    assert_eq!(waiting.len(), 2);
+    waiting.into_iter().for_each(|node| restart_with_readable_rows(&mut cluster, node));
+    assert_heals_with(cluster, None);
+}
+
+#[test]
+fn a_promise_ends_when_a_restart_has_ended_the_discard() {
+    let mut cluster = about_to_discard();
+    (0..3).for_each(|node| restart_with_readable_rows(&mut cluster, node));
+
+    cluster.wait_within(20 * SECONDS, "its end", |world| world.counters.damage_mended > 0);
+    assert_heals_with(cluster, Some("new"));
+}
+
+#[test]
+fn a_replica_whose_read_error_passes_after_its_promise_supplies_the_rows() {
+    let mut cluster = about_to_discard();
+    let readable = promised(&cluster.world)[0];
+    restart_with_readable_rows(&mut cluster, readable);
+
+    assert_heals_with(cluster, Some("new"));
+}
