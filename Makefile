@@ -231,9 +231,9 @@ cuts: long-runs
 soak: long-runs
 	scripts/own-network "$(CARGO_TARGET_DIR)/release/soak" --seed "$${RINGKV_SEED:-$$RANDOM}" $(SOAK)
 
-## make damage: damage the files of stopped nodes in 100 trials, and check that they heal; DAMAGE=--help lists the options.
+## make damage: cause twenty disk faults in one cluster, and check that each heals; needs root. DAMAGE=--help lists the options.
 damage: long-runs
-	RINGKV_SEED="$${RINGKV_SEED:-$$RANDOM}" "$(CARGO_TARGET_DIR)/release/damage" $(DAMAGE)
+	RINGKV_SEED="$${RINGKV_SEED:-$$RANDOM}" unshare --mount "$(CARGO_TARGET_DIR)/release/damage" $(DAMAGE)
 
 ## make model: model-check every state of a small cluster with two plans and two crashes.
 model: setup

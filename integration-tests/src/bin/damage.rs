@@ -1,37 +1,27 @@
-//! Damages the files of stopped nodes: `damage --seed 1 --trials 100`, or
+//! Runs sequences of disk faults: `damage --seed 1 --sequences 10`, or
 //! `damage --seed 1 --file wal,manifest --keep`.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use clap::Parser;
-use integration_tests::damage::{Filter, Report, Summary, Trial, run_with_report};
+use integration_tests::damage::{Sequence, run};
 use integration_tests::wait::until_interrupted;
 
-/// Damages files in local clusters, and checks that they serve no wrong value and heal without an
-/// operator. KVNODE and KVCTL name the binaries.
+/// Causes disk faults in local clusters, and checks that they serve no wrong value and heal after
+/// each fault. Needs root. KVNODE and KVCTL name the binaries.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Seed of the first trial. Each further trial takes the next number.
-    #[arg(long, env = "RINGKV_SEED")]
-    seed: u64,
-    /// Number of trials.
-    #[arg(long, default_value_t = 100)]
-    trials: u64,
+    /// Number of sequences. Each has a new cluster, and the next seed.
+    #[arg(long, default_value_t = 1)]
+    sequences: u64,
     #[command(flatten)]
-    filter: Filter,
-    /// Time that a cluster has to heal.
-    #[arg(long, default_value_t = Trial::HEAL_DEADLINE.as_secs())]
-    heal_seconds: u64,
-    /// Keep the data directories and logs of trials that do not heal.
-    #[arg(long)]
-    keep: bool,
+    sequence: Sequence,
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    match until_interrupted(run_campaign(Arguments::parse())).await {
+    match until_interrupted(Box::pin(run_campaign(Arguments::parse()))).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("damage: {error:#}");
@@ -40,37 +30,18 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn run_campaign(arguments: Arguments) -> anyhow::Result<()> {
-    let mut summary = Summary::default();
-
-    for number in 0..arguments.trials {
-        let trial = Trial::choose(arguments.seed.wrapping_add(number), &arguments.filter);
-        let mut trial = trial.context("the filters leave no trial that keeps every key intact")?;
-        trial.heal_deadline = Duration::from_secs(arguments.heal_seconds);
-        trial.keeps_failure = arguments.keep;
-
-        let started = Instant::now();
-        let report = run_with_report(trial).await;
-        print_report(&trial, &report, started.elapsed());
-        summary.record(&trial, &report.verdict);
+async fn run_campaign(Arguments { sequences, mut sequence }: Arguments) -> anyhow::Result<()> {
+    let mut failed_seeds = Vec::new();
+    for _ in 0..sequences {
+        if let Err(error) = Box::pin(run(&sequence)).await {
+            println!("{error:#}");
+            failed_seeds.push(sequence.seed);
+        }
+        println!();
+        sequence.seed = sequence.seed.wrapping_add(1);
     }
 
-    println!("\n{summary}");
-    ensure!(summary.has_passed(), "the campaign has failed");
+    ensure!(failed_seeds.is_empty(), "of {sequences} sequences, the seeds {failed_seeds:?} failed");
+    println!("all {sequences} sequences passed");
     Ok(())
-}
-
-/// Prints a line for the trial, and indents the details of a failure below it.
-fn print_report(trial: &Trial, report: &Report, elapsed: Duration) {
-    let verdict = report.verdict.to_string();
-    let mut lines = verdict.lines();
-    let headline = lines.next().unwrap_or_default();
-    println!("{trial}: {headline} ({elapsed:.1?}; {})", report.faults.join("; "));
-
-    for line in lines {
-        println!("    {line}");
-    }
-    if let Some(directory) = &report.directory {
-        println!("    data and logs are kept in {}", directory.display());
-    }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 
 use super::manifest::{Manifest, Table};
-use super::trial::FileKind;
+use super::sequence::FileKind;
 use crate::shim::Shim;
 
 /// Size of a disk block.

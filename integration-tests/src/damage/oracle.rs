@@ -3,7 +3,7 @@
 //! One writer sends one request at a time. A request with an unknown outcome may take effect at any
 //! later time, so its keys are *pending*: they are not written again, and may have the old or the
 //! new value. Once a linearizable read has returned a new value, all keys of that request must have
-//! their new values.
+//! their new values. A request that outlasts two healed faults no longer takes effect.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,8 +15,15 @@ const SHOWN_CHARACTERS: usize = 32;
 #[derive(Debug)]
 pub struct Oracle {
     entries: BTreeMap<String, Entry>,
-    /// The changes of each atomic write whose outcome is unknown.
-    pending: Vec<Vec<Change>>,
+    /// The atomic writes whose outcomes are unknown.
+    pending: Vec<PendingWrite>,
+}
+
+#[derive(Debug)]
+struct PendingWrite {
+    changes: Vec<Change>,
+    /// Whether the next [`Oracle::expire_pending`] forgets the write.
+    is_old: bool,
 }
 
 /// The state of a key after its last write that is known to have taken effect.
@@ -71,7 +78,16 @@ impl Oracle {
 
     /// Records changes that take effect together or not at all.
     pub fn record_unknown(&mut self, changes: Vec<Change>) {
-        self.pending.push(changes);
+        self.pending.push(PendingWrite { changes, is_old: false });
+    }
+
+    /// Forgets the writes that were already pending at the previous call, so that their keys are
+    /// written again. Call it only after a healthy cluster has returned all keys.
+    pub fn expire_pending(&mut self) {
+        self.pending.retain(|write| !write.is_old);
+        for write in &mut self.pending {
+            write.is_old = true;
+        }
     }
 
     /// Checks a value that `source` has returned. `None` means that the key was reported as absent.
@@ -94,17 +110,17 @@ impl Oracle {
         if seen == self.entry(key).value.as_deref() {
             return false;
         }
-        let has_key = |changes: &Vec<Change>| changes.iter().any(|change| change.key == key);
+        let has_key = |write: &PendingWrite| write.changes.iter().any(|change| change.key == key);
         let Some(index) = self.pending.iter().position(has_key) else { return false };
 
-        for change in self.pending.swap_remove(index) {
+        for change in self.pending.swap_remove(index).changes {
             self.record_applied(change, None);
         }
         true
     }
 
     fn pending_change(&self, key: &str) -> Option<&Change> {
-        self.pending.iter().flatten().find(|change| change.key == key)
+        self.pending.iter().flat_map(|write| &write.changes).find(|change| change.key == key)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Restarts nodes that exit with a storage failure, as systemd or Kubernetes would.
+//! Restarts nodes that fail, as the systemd unit does.
 
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -7,30 +7,32 @@ use anyhow::ensure;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 
-use crate::cluster::{Cluster, Node, READY_DEADLINE};
+use super::testbed::Testbed;
+use crate::cluster::{Node, READY_DEADLINE};
 
-const EXIT_STORE_FAILED: i32 = 74;
-/// Restarts of one node in a trial. A node that needs more is in a crash loop.
+/// The exit codes after which systemd does not restart a node.
+const FINAL_EXIT_CODES: [i32; 9] = [0, 2, 3, 4, 5, 13, 14, 15, 21];
+/// Restarts of one node during a fault. A node that needs more is in a crash loop.
 const RESTARTS_MAX: usize = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub struct Supervisor<'a> {
-    cluster: &'a Cluster,
+    testbed: &'a Testbed,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The unrequested exits, with their nodes' names.
-    exits: Vec<(String, ExitStatus)>,
+    /// The node's name, for each unrequested exit.
+    exits: Vec<String>,
     /// Why a node stays down.
     failure: Option<String>,
 }
 
 impl<'a> Supervisor<'a> {
-    pub fn new(cluster: &'a Cluster) -> Self {
-        Self { cluster, state: Mutex::default() }
+    pub fn new(testbed: &'a Testbed) -> Self {
+        Self { testbed, state: Mutex::default() }
     }
 
     /// Restarts nodes while `work` runs.
@@ -46,7 +48,7 @@ impl<'a> Supervisor<'a> {
 
     /// Stops all nodes cleanly, and starts them again. Do not call it within [`Self::during`].
     pub async fn restart_all(&self) -> anyhow::Result<()> {
-        let nodes = self.cluster.nodes();
+        let nodes = self.testbed.running();
         let stops = try_join_all(nodes.iter().map(|node| node.terminate(READY_DEADLINE))).await?;
 
         for (node, (_, status)) in nodes.iter().zip(stops) {
@@ -71,18 +73,12 @@ impl<'a> Supervisor<'a> {
         self.state.lock().exits.len()
     }
 
-    /// Describes the unrequested exits of a node.
-    pub fn exits_of(&self, node: &Node) -> Vec<String> {
-        let state = self.state.lock();
-        let own = state.exits.iter().filter(|(name, _)| *name == node.name);
-        own.map(|(_, status)| launcher::describe_exit(*status)).collect()
-    }
-
     async fn watch(&self) -> anyhow::Result<!> {
         let mut interval = tokio::time::interval(POLL_INTERVAL);
         loop {
             interval.tick().await;
-            for node in self.cluster.nodes().iter().filter(|node| node.check_running().is_err()) {
+            for node in self.testbed.running().into_iter().filter(|it| it.check_running().is_err())
+            {
                 let status = node.wait_exit(READY_DEADLINE).await?;
                 self.handle_exit(node, status)?;
             }
@@ -90,15 +86,19 @@ impl<'a> Supervisor<'a> {
     }
 
     fn handle_exit(&self, node: &Node, status: ExitStatus) -> anyhow::Result<()> {
-        let restarts = self.exits_of(node).len();
-        let mut state = self.state.lock();
-        state.exits.push((node.name.clone(), status));
+        let exit = launcher::describe_exit(status);
+        self.testbed.note(format!("{} ends with {exit}", node.name))?;
 
-        if status.code() == Some(EXIT_STORE_FAILED) && restarts < RESTARTS_MAX {
+        let mut state = self.state.lock();
+        let restarts = state.exits.iter().filter(|name| **name == node.name).count();
+        state.exits.push(node.name.clone());
+
+        // A signal, such as SIGABRT, is a bug.
+        let may_restart = status.code().is_some_and(|code| !FINAL_EXIT_CODES.contains(&code));
+        if may_restart && restarts < RESTARTS_MAX {
             return node.start();
         }
-        let failure = format!("{} stays down after {}", node.name, launcher::describe_exit(status));
-        state.failure.get_or_insert(failure);
+        state.failure.get_or_insert(format!("{} stays down after {exit}", node.name));
         Ok(())
     }
 }

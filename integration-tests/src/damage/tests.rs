@@ -1,43 +1,43 @@
+use clap::{Parser, ValueEnum};
+
+use super::discard::KeyRange;
 use super::*;
 
-fn trial(scenario: Scenario) -> Trial {
-    let filter = Filter { scenarios: vec![scenario], ..Filter::default() };
-    Trial::choose(1, &filter).unwrap()
+fn sequence(arguments: &str) -> Sequence {
+    Sequence::parse_from(["damage"].into_iter().chain(arguments.split(' ')))
 }
 
-fn needs_operator(unreadable_keys: usize) -> Verdict {
-    Verdict::NeedsOperator(Diagnosis { unreadable_keys, ..Diagnosis::default() })
-}
-
-/// Returns whether a campaign passes with `healed` healed trials and one other trial.
-fn passes(scenario: Scenario, healed: usize, other: &Verdict) -> bool {
-    let mut summary = Summary::default();
-    for _ in 0..healed {
-        summary.record(&trial(scenario), &Verdict::Healed);
+#[test]
+fn every_sequence_of_the_default_length_has_every_scenario() {
+    for seed in 0..100 {
+        let faults = sequence(&format!("--seed {seed}")).choose_faults().unwrap();
+        assert_eq!(faults.len(), 20);
+        for scenario in Scenario::value_variants() {
+            assert!(faults.iter().any(|fault| fault.scenario == *scenario), "{scenario:?}");
+        }
     }
-    summary.record(&trial(scenario), other);
-    summary.has_passed()
 }
 
 #[test]
-fn one_in_twenty_damaged_nodes_may_need_an_operator() {
-    assert!(passes(Scenario::One, 19, &needs_operator(0)));
-    assert!(!passes(Scenario::One, 18, &needs_operator(0)));
+fn the_printed_arguments_repeat_a_sequence() {
+    let first = sequence("--faults 7 --file wal,blob --scenario one,late-mount --seed 3");
+    let second = sequence(&first.to_string());
+    assert_eq!(first.choose_faults().unwrap(), second.choose_faults().unwrap());
 }
 
 #[test]
-fn one_wrong_value_lost_key_or_inconclusive_trial_fails_the_campaign() {
-    assert!(!passes(Scenario::One, 99, &Verdict::WrongValue(String::new())));
-    assert!(!passes(Scenario::One, 99, &Verdict::Inconclusive(String::new())));
-    assert!(!passes(Scenario::All, 99, &needs_operator(1)));
+fn only_a_discard_destroys_the_same_keys_on_all_nodes() {
+    let whole_files = "--file blob,level0-table,wal --damage deletion,truncation,older-copy";
+    assert!(sequence(&format!("--seed 1 --scenario all {whole_files}")).choose_faults().is_err());
 }
 
 #[test]
-fn no_trial_destroys_the_same_keys_on_all_nodes() {
-    let filter = Filter {
-        scenarios: vec![Scenario::All],
-        files: vec![FileKind::Blob, FileKind::Level0Table, FileKind::Wal],
-        damages: vec![Damage::Deletion, Damage::Truncation, Damage::OlderCopy],
+fn a_discarded_range_has_exactly_the_named_keys() {
+    let keys_in = |text: &str| -> String {
+        let range = KeyRange::parse(text).unwrap();
+        ["a", "b", "c", "d"].into_iter().filter(|key| range.contains(key)).collect()
     };
-    assert_eq!(Trial::choose(1, &filter), None);
+    assert_eq!(keys_in(r#"keys after "a" through "c""#), "bc");
+    assert_eq!(keys_in(r#"keys from "a" before "c""#), "ab");
+    assert!(KeyRange::parse("all keys").is_err(), "one block does not hold all keys");
 }

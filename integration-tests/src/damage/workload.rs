@@ -1,4 +1,4 @@
-//! Writes and reads the keys of a trial, and compares every response with the oracle.
+//! Writes and reads the keys of a sequence, and compares every response with the oracle.
 //!
 //! No request is retried. Do not cancel a write, because the oracle would miss its outcome.
 
@@ -41,7 +41,7 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 /// Time for all stale reads through one node.
 const STALE_READS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The only client of a trial.
+/// The only client of a sequence.
 #[derive(Debug)]
 pub struct Workload {
     oracle: Oracle,
@@ -84,6 +84,38 @@ impl Workload {
     pub fn new(rng: SmallRng) -> Self {
         let numbered = |(prefix, count)| (0..count).map(move |it| format!("{prefix}{it:03}"));
         Self { oracle: Oracle::new(KEYS.into_iter().flat_map(numbered)), rng, values: 0 }
+    }
+
+    pub fn keys(&self) -> impl Iterator<Item = &String> {
+        self.oracle.keys()
+    }
+
+    /// See [`Oracle::expire_pending`].
+    pub fn expire_pending(&mut self) {
+        self.oracle.expire_pending();
+    }
+
+    /// Reads keys that may have been discarded, and returns how many of them are lost. Every other
+    /// key must keep its value. If a read fails, the oracle stays unchanged.
+    pub async fn accept_losses(
+        &mut self,
+        node: &Node,
+        keys: &[String],
+        timeout: Duration,
+    ) -> anyhow::Result<usize> {
+        let gets: Vec<BatchOp> = keys.iter().map(BatchOp::get).collect();
+        let values = request(node, BATCH_PATH, &gets, timeout).await.into_values(keys.len());
+        let values: Result<Vec<_>, _> = values.into_iter().collect();
+        let values = values.map_err(anyhow::Error::msg)?;
+
+        let mut lost = 0;
+        for (key, value) in keys.iter().zip(values) {
+            if value.is_none() && self.oracle.entry(key).value.is_some() {
+                self.oracle.record_applied(Change { key: key.clone(), value: None }, None);
+                lost += 1;
+            }
+        }
+        Ok(lost)
     }
 
     /// Writes `percent` of the keys through a node, in a few transactions and a batch. Returns an

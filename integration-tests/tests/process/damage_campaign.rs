@@ -1,24 +1,17 @@
-//! A share of the damage campaign, which `RINGKV_SEED` chooses. `make damage` runs more trials.
+//! A short sequence of the damage campaign, which `RINGKV_SEED` chooses. `RINGKV_DAMAGE` adds
+//! arguments of `make damage`, such as `--faults 20`.
 
-use anyhow::{Context, ensure};
-use integration_tests::damage::{Filter, Scenario, Trial, run};
+use clap::Parser;
+use integration_tests::damage::{Sequence, run};
 use integration_tests::linearizability::seed_from_environment;
-
-async fn check_heals(scenarios: &[Scenario]) -> anyhow::Result<()> {
-    let filter = Filter { scenarios: scenarios.to_vec(), ..Filter::default() };
-    let trial = Trial::choose(seed_from_environment()?, &filter).context("there is no trial")?;
-
-    let verdict = run(Trial { keeps_failure: true, ..trial }).await;
-    ensure!(verdict.is_healed(), "{verdict}\nrepeat it with: make damage DAMAGE='{trial}'");
-    Ok(())
-}
+use integration_tests::wait::until_interrupted;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_damaged_node_heals_without_an_operator() -> anyhow::Result<()> {
-    check_heals(&[Scenario::One, Scenario::Lagging, Scenario::Join]).await
-}
+async fn a_cluster_heals_after_each_fault_of_a_sequence() -> anyhow::Result<()> {
+    let seed = seed_from_environment()?;
+    let extra = std::env::var("RINGKV_DAMAGE").unwrap_or_default();
+    let arguments = format!("damage --seed {seed} --faults 3 --keep {extra}");
+    let sequence = Sequence::try_parse_from(arguments.split_whitespace())?;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_nodes_that_are_damaged_at_different_keys_lose_no_key() -> anyhow::Result<()> {
-    check_heals(&[Scenario::All]).await
+    until_interrupted(Box::pin(run(&sequence))).await
 }

@@ -51,3 +51,15 @@ fn one_new_value_commits_all_keys_of_an_unknown_transaction() {
     assert!(!accepts(&oracle, "b", Some("old")));
     assert_eq!(oracle.writable_keys(), ["a", "b", "c"]);
 }
+
+#[test]
+fn an_unknown_write_expires_after_two_faults() {
+    let mut oracle = oracle();
+    oracle.record_unknown(vec![change("a", Some("new"))]);
+
+    oracle.expire_pending();
+    assert!(accepts(&oracle, "a", Some("new")));
+    oracle.expire_pending();
+    assert!(!accepts(&oracle, "a", Some("new")));
+    assert_eq!(oracle.writable_keys(), ["a", "b", "c"]);
+}
