@@ -234,10 +234,8 @@ fn is_repair(command: &ClusterCommand) -> bool {
 }
 
 fn is_raise(command: &ClusterCommand) -> bool {
-    match command {
-        ClusterCommand::Idempotent(idempotent) => is_raise(&idempotent.command),
-        _ => matches!(command, ClusterCommand::RaiseLevel { .. }),
-    }
+    // From level 14, the command is a private field of an idempotent command.
+    format!("{command:?}").contains("RaiseLevel")
 }
 
 /// Two replicas of group 0 in a fixture.
