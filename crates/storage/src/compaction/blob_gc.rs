@@ -148,7 +148,7 @@ fn check_files(database: &Database, files: &[BlobFile]) -> Result<(), Obstacle> 
 
 /// Without tags, only the checksum of the whole file shows a stale value, which would get a valid tag
 /// when it is relocated.
-fn is_intact(database: &Database, file: &LiveFile) -> io::Result<bool> {
+pub(super) fn is_intact(database: &Database, file: &LiveFile) -> io::Result<bool> {
     let needs_checksum =
         file.checksum.is_some() && !database.files().has_blob_tags(file.name.number());
     match needs_checksum {

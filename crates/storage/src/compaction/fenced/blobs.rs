@@ -5,7 +5,7 @@
 
 use super::layout::{LAST_LEVEL, Layout};
 use super::{Fenced, LEVEL0_FILES_MAX};
-use crate::blobs::{self, BlobBytes};
+use crate::blobs::BlobBytes;
 use crate::compaction::conditions::Space;
 use crate::compaction::{Obstacle, blob_gc, inspect};
 use crate::damage::Fence;
@@ -129,7 +129,7 @@ impl DamagedValues {
             if database.is_stopping() {
                 return Err(Obstacle::Stopping);
             }
-            if blobs::unreadable_ranges(database, &file)?.is_empty() {
+            if blob_gc::is_intact(database, &file)? {
                 continue;
             }
 
