@@ -103,6 +103,13 @@ pub struct PartitionPoint {
     /// Set if the partition was recording its changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
+    /// How often an operator had discarded unreadable keys of the partition.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub discards: u32,
+}
+
+fn is_zero(count: &u32) -> bool {
+    *count == 0
 }
 
 /// Why a manifest file is invalid.

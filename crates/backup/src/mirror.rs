@@ -16,6 +16,7 @@ mod compare;
 mod copy;
 mod cut_over;
 mod differences;
+mod discards;
 mod frozen;
 mod keys;
 mod lag;
@@ -29,6 +30,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvapi::{Client, ErrorKind};
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::restore::{VERSION_HEADROOM, encode_records};
@@ -38,6 +40,7 @@ use crate::{Error, Observer};
 use changes::Changes;
 use claim::Claim;
 pub use cut_over::{CutOver, Snapshots};
+use discards::Discards;
 use lag::{Lag, UP_TO_DATE_AGE_MAX};
 
 /// How often the freshness of a lagging watch is checked.
@@ -80,8 +83,10 @@ pub struct Mirror {
     /// A random ID that distinguishes this process from other mirror runs into the same
     /// destination.
     run: u64,
-    /// Whether the operator accepts that the source has lost writes in a recovery or a restore.
+    /// Whether the operator accepts that the source has lost writes in a recovery, a restore or a discard.
     after_recovery: bool,
+    /// The source's discards whose keys the destination need not keep, as in the marker.
+    accepted_discards: Arc<Mutex<Discards>>,
     observer: Arc<dyn Observer>,
 }
 
@@ -104,7 +109,8 @@ impl Mirror {
     /// Creates a mirror. With `after_recovery`, writes that the source has lost are removed from
     /// the destination too.
     pub fn new(from: Side, to: Side, after_recovery: bool, observer: Arc<dyn Observer>) -> Self {
-        Self { from, to, run: rand::random(), after_recovery, observer }
+        let accepted_discards = Arc::default();
+        Self { from, to, run: rand::random(), after_recovery, accepted_discards, observer }
     }
 
     /// Copies the source and then replicates its changes indefinitely.
@@ -132,6 +138,8 @@ impl Mirror {
         then: impl AsyncFn(&Changes, &mut Claim, &mut Lag) -> Result<T, Stop>,
     ) -> Result<T, Error> {
         let mut claim = Claim::acquire(self).await?;
+        *self.accepted_discards.lock() = claim.marker().source_discards.clone().unwrap_or_default();
+
         loop {
             let followed = async {
                 let changes = Arc::new(Changes::listen(&self.from, claim.marker()).await?);
@@ -220,7 +228,7 @@ impl Mirror {
             if !batch.keys.is_empty() {
                 claim.record_seen(changes.seen()).await?;
             }
-            self.copy(&mut batch.keys.into_keys()?, usize::MAX).await
+            self.copy(&mut batch.keys.into_keys()?, usize::MAX, changes).await
         };
         let count = lag.report_during(Box::pin(copy), self.observer.as_ref()).await?;
         lag.record(count, batch.since, complete_at);

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Once, OnceLock};
 
+use backup_format::Manifest;
 use bytes::Bytes;
 use kvapi::moment::RemoteClock;
 use serde::Serialize;
@@ -149,6 +150,38 @@ impl Protection {
 /// Protects a backup until [`unkeep`] is called.
 pub async fn keep(backup: &Backup) -> Result<(), Error> {
     backup.target.write(&format!("{KEPT}/{}", backup.name), Bytes::new()).await
+}
+
+/// Protects the last complete backup before a discard of unreadable keys, which may have their last copy.
+/// Call it before `next` is published, because a prune lets that backup displace the earlier ones.
+pub(crate) async fn keep_discarded_keys(
+    target: &Target,
+    next: &Manifest,
+    observer: &dyn Observer,
+) -> Result<(), Error> {
+    let has_discards = next.partitions.iter().any(|point| point.discards > 0);
+    if !has_discards || State::if_intact(next) != State::Complete {
+        return Ok(());
+    }
+
+    let last = catalog::best_backup(target, &next.cluster).await?;
+    let Some(last) = last.filter(|it| it.manifest.cluster == next.cluster) else { return Ok(()) };
+
+    let earlier = last.manifest.partitions.iter();
+    let earlier: BTreeMap<_, _> = earlier.map(|point| (point.partition, point.discards)).collect();
+    let mut points = next.partitions.iter();
+    if !points.any(|it| earlier.get(&it.partition).is_some_and(|count| *count < it.discards)) {
+        return Ok(());
+    }
+
+    keep(&last).await?;
+    let name = &last.name;
+    observer.note(&format!(
+        "warning: unreadable keys were discarded after backup {name}, so `prune` keeps that backup. \
+         Restore the keys with `kvctl undo {target} {name} --prefix PREFIX`, then run `kvctl backup \
+         keep --remove {target} {name}`"
+    ));
+    Ok(())
 }
 
 /// Ends the protection by [`keep`] and by interrupted restores. Returns whether there was any.

@@ -118,6 +118,8 @@ pub struct Fetched {
     /// The point in time at which the partition was read.
     pub head: PartitionHead,
     pub cursor: Option<String>,
+    /// How often an operator has discarded unreadable keys of the partition, as far as is known.
+    pub discards: u32,
     /// Whether this was a stale read, which may lack acknowledged writes.
     pub may_be_old: bool,
     /// Whether the partition was read without a cut, although transactions have written to it.
@@ -132,6 +134,7 @@ pub struct Fetched {
 struct Received<T> {
     head: PartitionHead,
     cursor: Option<String>,
+    discards: u32,
     digest: ContentDigest,
     taken: T,
     may_be_old: bool,
@@ -253,10 +256,10 @@ impl Source {
         };
         let params = self.params(partition);
         let sorter = || Sorter::new(SORTED_BYTES_MAX, temp_dir());
-        let Received { head, cursor, taken, may_be_old, needs_cut, digest } =
+        let Received { head, cursor, discards, taken, may_be_old, needs_cut, digest } =
             self.read(params, sorter, take).await?;
         let records = taken.finish().map_err(temp_write_error)?;
-        Ok(Fetched { head, cursor, may_be_old, needs_cut, content: digest, records })
+        Ok(Fetched { head, cursor, discards, may_be_old, needs_cut, content: digest, records })
     }
 
     async fn open(
@@ -445,6 +448,7 @@ impl Source {
                         let received = Received {
                             head,
                             cursor,
+                            discards: contents.discards.unwrap_or(0),
                             digest: end,
                             taken,
                             may_be_old: false,

@@ -1,5 +1,6 @@
 //! A cluster under load is mirrored into another cluster, which then replaces it.
 
+mod discards;
 mod interrupted;
 mod slow;
 

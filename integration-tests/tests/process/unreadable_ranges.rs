@@ -13,7 +13,7 @@ use crate::mistakes::operator::{eventually, expect, run_on};
 use crate::offline_backup::{backup, directories, restored};
 
 /// Returns a cluster whose one partition is in a table file of many blocks on each node.
-async fn filled(arguments: &[&str]) -> anyhow::Result<(Cluster, Ledger)> {
+pub async fn filled(arguments: &[&str]) -> anyhow::Result<(Cluster, Ledger)> {
     let cluster = start(arguments, 1).await?;
     let ledger = Ledger::default();
     for prefix in ["a", "b", "c", "d"] {
@@ -24,7 +24,7 @@ async fn filled(arguments: &[&str]) -> anyhow::Result<(Cluster, Ledger)> {
 }
 
 /// Stops all nodes, flips a bit at a percentage of each one's table file, and starts them.
-async fn damage(cluster: &Cluster, percents: [usize; 3]) -> anyhow::Result<()> {
+pub async fn damage(cluster: &Cluster, percents: [usize; 3]) -> anyhow::Result<()> {
     for node in 0..3 {
         stop(cluster, node).await?;
     }

@@ -32,8 +32,8 @@ pub struct Args {
     /// When TO has caught up, make FROM read-only so that you can switch applications to TO.
     #[arg(long)]
     cut_over: bool,
-    /// Continue after FROM was recovered from a lost majority or restored from disk snapshots.
-    /// Writes that FROM lost are also removed from TO.
+    /// Continue after FROM was recovered from a lost majority, restored from disk snapshots, or has
+    /// discarded unreadable keys. Writes that FROM lost are also removed from TO.
     #[arg(long)]
     after_recovery: bool,
     #[command(flatten)]

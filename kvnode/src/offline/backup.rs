@@ -130,6 +130,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
             node,
             may_be_old,
             cursor: None,
+            discards: replay.state.discards,
         });
     }
     manifest.may_split_transactions = needs_cut && !is_whole;

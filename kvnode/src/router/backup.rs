@@ -118,7 +118,7 @@ impl Router {
 
         // The replica may have been removed in the meantime.
         let (point, (record, progress)) = opened.ok_or_else(|| self.no_replica_error(partition))?;
-        let PartitionState { version, offset, transactions, .. } = progress.state;
+        let PartitionState { version, offset, transactions, discards, .. } = progress.state;
         let clock_ms = progress.state.wall_ms();
 
         let (chunks, unsent) = mpsc::channel(CHUNKS_MAX);
@@ -143,7 +143,7 @@ impl Router {
         let needs_cut = transactions.needs_cut;
         let log = AppliedLog { last: progress.applied, term_ranges: record.term_ranges };
         let cursor = ChangeCursor::at(&progress.state, &log);
-        Ok(Contents { cursor, index, version, clock_ms, needs_cut, chunks: receiver })
+        Ok(Contents { cursor, index, version, clock_ms, needs_cut, discards, chunks: receiver })
     }
 
     /// Returns the read point at which the local replica is at a cut.

@@ -46,6 +46,8 @@ pub struct Contents {
     pub clock_ms: u64,
     /// Whether transactions that span partitions have written to this partition.
     pub needs_cut: bool,
+    /// How often an operator has discarded unreadable keys of the partition.
+    pub discards: u32,
     pub cursor: Option<ChangeCursor>,
     /// The records in the `backup` encoding. The stream ends with their digest, unless the read
     /// failed.

@@ -16,6 +16,7 @@ use crate::damage::{Marks, unmark};
 use crate::health::{Health, Verdict};
 use crate::inventory::Inventory;
 use crate::lock::Lock;
+use crate::pins::keep_discarded_keys;
 use crate::target::Target;
 use crate::tasks::run_blocking;
 use crate::{Error, Observer, ranges};
@@ -110,6 +111,7 @@ impl Destination {
             return Err(failed);
         }
         target.check_encryption().await?;
+        keep_discarded_keys(target, &manifest, self.observer.as_ref()).await?;
         target.write(&manifest_path(&name), bytes.into()).await?;
         // A prune lists the locks before the manifests. If the lock still exists after the manifest was written, any prune
         // sees at least one of the two.

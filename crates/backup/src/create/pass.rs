@@ -141,7 +141,7 @@ impl Readers {
         range: Range,
     ) -> Result<Read, ReadError> {
         let (fetched, _share) = self.source.fetch(partition, &self.temp_space).await?;
-        let Fetched { head, cursor, may_be_old, needs_cut, content, records } = fetched;
+        let Fetched { head, cursor, discards, may_be_old, needs_cut, content, records } = fetched;
         self.writer.choose_bases(&head.cluster).await?;
         let records = if content.bytes > self.writer.destination.sizes.range_bytes as u64
             && content.records > 1
@@ -159,6 +159,7 @@ impl Readers {
             node: head.node,
             may_be_old,
             cursor,
+            discards,
         };
         Ok(Read { cluster: head.cluster, point, needs_cut, records })
     }

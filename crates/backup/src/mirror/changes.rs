@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
-use super::keys::KeySet;
+use super::keys::{Change, KeySet};
 use super::marker::Marker;
 use super::{Side, Stop};
 use crate::Error;
@@ -143,6 +143,11 @@ impl Changes {
         }
     }
 
+    /// Returns whether the pending changes include the removal of a key.
+    pub fn has_removal_of(&self, key: &[u8]) -> bool {
+        self.shared.state().pending.keys.has_removal_of(key)
+    }
+
     /// Fails if the watch has stopped.
     pub fn check(&self) -> Result<(), Stop> {
         self.shared.state().stop.take().map_or(Ok(()), Err)
@@ -222,9 +227,10 @@ impl State {
         }
 
         match watched {
-            Watched::Put { key, .. } | Watched::Removed { key, .. } | Watched::Touched { key } => {
-                self.add(key, status);
+            Watched::Put { key, .. } | Watched::Touched { key } => {
+                self.add(key, Change::Written, status);
             }
+            Watched::Removed { key, .. } => self.add(key, Change::Removed, status),
             Watched::Token(token) => {
                 self.token = Some(token.clone());
                 self.pending.token = Some(token);
@@ -240,19 +246,19 @@ impl State {
         self.stop.is_some()
     }
 
-    fn add(&mut self, key: Bytes, status: &WatchStatus) {
+    fn add(&mut self, key: Bytes, change: Change, status: &WatchStatus) {
         let partition = Position::of(&key).partition(self.stages.len());
         match &mut self.stages[partition] {
             Stage::Unread => {}
             // Waiting would lose events in every attempt, because a comparison takes long.
-            Stage::Comparing(keys) => self.stop = keys.insert(key).err().map(Stop::Failed),
+            Stage::Comparing(keys) => self.stop = keys.record(key, change).err().map(Stop::Failed),
             Stage::Followed => {
                 if self.pending.keys.is_empty() {
                     self.pending.since =
                         status.age().and_then(|age| Instant::now().checked_sub(age));
                 }
                 // If the set is full, the task waits until it is taken.
-                let _ = self.pending.keys.insert(key);
+                let _ = self.pending.keys.record(key, change);
             }
         }
     }

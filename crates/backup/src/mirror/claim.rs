@@ -10,6 +10,7 @@ use kvapi::{Client, ClientError, ErrorKind, Precondition, ProblemCode, PutOption
 use retry::Backoff;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::discards::Discards;
 use super::marker::{KEY, Marker};
 use super::{Mirror, Side};
 use crate::Error;
@@ -37,12 +38,13 @@ pub struct Claim {
 }
 
 /// What a run keeps of the previous run's marker.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 enum Kept {
     Progress,
     /// Only the evidence of what may have been copied.
     Evidence,
-    Nothing,
+    /// The operator has accepted what the source has lost, including these discards.
+    Nothing(Discards),
 }
 
 impl Claim {
@@ -99,10 +101,13 @@ impl Claim {
             let (found, version) = found.ok_or_else(|| self.taken_over_error())?;
 
             self.marker = found;
-            match kept {
+            match &kept {
                 Kept::Progress => {}
                 Kept::Evidence => self.marker.start_over(),
-                Kept::Nothing => self.marker = Marker::new(self.marker.of.clone()),
+                Kept::Nothing(discards) => {
+                    self.marker = Marker::new(self.marker.of.clone());
+                    self.marker.source_discards = Some(discards.clone());
+                }
             }
 
             match self.put_first(mirror, Precondition::Version(version)).await {
@@ -184,9 +189,14 @@ impl Claim {
         self.save().await
     }
 
-    /// Records that a comparison begins after `token`.
-    pub async fn begin_comparison(&mut self, token: String) -> Result<(), Error> {
+    /// Records that a comparison begins after `token`, and after the source's `discards`.
+    pub async fn begin_comparison(
+        &mut self,
+        token: String,
+        discards: Discards,
+    ) -> Result<(), Error> {
         self.marker.start_over();
+        self.marker.source_discards = Some(discards);
         self.marker.seen = Some(token.clone());
         self.unsaved = Some(token);
         self.save().await
@@ -303,8 +313,17 @@ async fn what_to_keep(mirror: &Mirror, found: &Marker) -> Result<Kept, Error> {
         true => Some(RECOVERED),
         false => found.is_ahead_of(from).await?.then_some(RESTORED),
     };
+
+    // Without the flag, a discard is found when it would cost a key, or when the watch has lost its events.
+    if mirror.after_recovery {
+        let discards = Discards::of_all(from).await?;
+        let accepted = found.source_discards.clone().unwrap_or_default();
+        if loss.is_some() || !discards.partitions_since(&accepted).is_empty() {
+            return Ok(Kept::Nothing(discards));
+        }
+    }
+
     match loss {
-        Some(_) if mirror.after_recovery => Ok(Kept::Nothing),
         Some(cause) => Err(source_lost_writes(&from.name, &to.name, cause)),
         // After a recovery on either side, all keys are compared again.
         None if has_changed(found.own_recoveries, to.recoveries()) => Ok(Kept::Evidence),

@@ -31,7 +31,8 @@ impl Mirror {
             self.check_history(changes, claim, &mut lag).await?;
         } else {
             let token = changes.token().expect("a new watch begins with a token");
-            claim.begin_comparison(token).await?;
+            let discards = self.discards_before_comparison(claim.marker()).await?;
+            claim.begin_comparison(token, discards).await?;
             self.raise_versions().await?;
         }
 
@@ -92,7 +93,7 @@ impl Mirror {
             self.copy_changes(changes, claim, lag).await?;
 
             let Some(mut written) = unrecorded.pop_front() else { continue };
-            self.copy(&mut written.changed, HELD_BACK_KEYS_PER_ROUND).await?;
+            self.copy(&mut written.changed, HELD_BACK_KEYS_PER_ROUND, changes).await?;
             if !written.changed.is_exhausted() {
                 unrecorded.push_front(written);
                 continue;

@@ -1,7 +1,9 @@
 //! Copies individual keys with their current values.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use backup_format::Position;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, TryStreamExt};
 use kvapi::batch::{BatchOp, BatchRequest, OpKind, OpResult, TtlField};
@@ -10,6 +12,7 @@ use kvapi::{ErrorKind, GetOptions, Ttl, bulk};
 use retry::Backoff;
 use tokio::time::sleep;
 
+use super::changes::Changes;
 use super::keys::Keys;
 use super::{Mirror, Side};
 use crate::{Error, Observer};
@@ -25,8 +28,10 @@ const IDEMPOTENCY_WINDOW_MIN: Duration = Duration::from_secs(60);
 
 /// The result of reading a batch of keys.
 struct Read {
-    /// The puts and deletes that reproduce the keys in the destination.
+    /// The puts that reproduce the existing keys in the destination.
     ops: Vec<BatchOp>,
+    /// The keys that do not exist.
+    missing: Vec<Bytes>,
     /// The keys whose values did not fit in the response.
     omitted: Vec<Bytes>,
 }
@@ -34,13 +39,21 @@ struct Read {
 impl Mirror {
     /// Copies the current state of the next keys, about `count_max` at most, from the source to the
     /// destination. Returns their number.
-    pub(super) async fn copy(&self, keys: &mut Keys, count_max: usize) -> Result<usize, Error> {
+    pub(super) async fn copy(
+        &self,
+        keys: &mut Keys,
+        count_max: usize,
+        changes: &Changes,
+    ) -> Result<usize, Error> {
+        let removed = Arc::clone(&keys.removed);
+        let is_removed = |key: &[u8]| removed.contains(key) || changes.has_removal_of(key);
+
         let mut count = 0;
         let mut copies = FuturesUnordered::new();
         while count < count_max && !keys.is_exhausted() {
             let batch = keys.next_batch(KEYS_PER_BATCH)?;
             count += batch.len();
-            copies.push(self.copy_batch(batch));
+            copies.push(self.copy_batch(batch, &is_removed));
             if copies.len() == CONCURRENT_BATCHES {
                 copies.try_next().await?;
             }
@@ -55,16 +68,26 @@ impl Mirror {
         with_retries(&self.to, self.observer.as_ref(), write).await
     }
 
-    async fn copy_batch(&self, keys: Vec<Bytes>) -> Result<(), Error> {
+    /// `is_removed` returns whether the watch has reported the removal of a key.
+    async fn copy_batch(
+        &self,
+        keys: Vec<Bytes>,
+        is_removed: &impl Fn(&[u8]) -> bool,
+    ) -> Result<(), Error> {
         let observer = self.observer.as_ref();
-        let Read { ops, omitted } = with_retries(&self.from, observer, || self.read(&keys)).await?;
+        let Read { mut ops, mut missing, omitted } =
+            with_retries(&self.from, observer, || self.read(&keys)).await?;
+        ops.extend(missing.extract_if(.., |key| is_removed(key)).map(|key| delete(&key)));
         self.write(ops).await?;
 
         // Together, these values may take gigabytes.
         let mut ops = Vec::new();
         let mut bytes = 0;
         for key in &omitted {
-            let op = with_retries(&self.from, observer, || self.read_one(key)).await?;
+            let Some(op) = with_retries(&self.from, observer, || self.read_one(key)).await? else {
+                missing.push(key.clone());
+                continue;
+            };
             bytes += op.value_b64.as_ref().map_or(0, String::len);
             ops.push(op);
             if bytes >= WRITE_BATCH_BYTES {
@@ -72,6 +95,13 @@ impl Mirror {
                 bytes = 0;
             }
         }
+
+        // A key that has vanished without an event may have been discarded.
+        let vanished = missing.iter().filter(|key| !is_removed(key));
+        let positions: Vec<_> = vanished.map(|key| Position::of(key)).collect();
+        self.check_discards(positions).await?;
+
+        ops.extend(missing.iter().map(|key| delete(key)));
         self.write(ops).await
     }
 
@@ -79,11 +109,12 @@ impl Mirror {
         let ops = keys.iter().map(|key| bulk::op(OpKind::Get, key)).collect();
         let response = self.from.client().batch(&BatchRequest { ops, atomic: false }).await?;
 
-        let mut read = Read { ops: Vec::with_capacity(keys.len()), omitted: Vec::new() };
+        let mut read =
+            Read { ops: Vec::with_capacity(keys.len()), missing: Vec::new(), omitted: Vec::new() };
         for (key, found) in keys.iter().zip(response.results) {
             match found.status {
                 200 => read.ops.push(put(key, found)),
-                404 => read.ops.push(bulk::op(OpKind::Delete, key)),
+                404 => read.missing.push(key.clone()),
                 413 => read.omitted.push(key.clone()),
                 _ => {
                     bulk::succeeded(found)?;
@@ -95,17 +126,21 @@ impl Mirror {
         Ok(read)
     }
 
-    /// Returns the put or delete that reproduces a key in the destination.
-    async fn read_one(&self, key: &[u8]) -> Result<BatchOp, Error> {
+    /// Returns the put that reproduces a key in the destination, or `None` if the key does not exist.
+    async fn read_one(&self, key: &[u8]) -> Result<Option<BatchOp>, Error> {
         let found = self.from.client().get(key, GetOptions::default()).await?;
-        let Some(value) = found.into_value() else { return Ok(bulk::op(OpKind::Delete, key)) };
-        Ok(BatchOp {
+        let Some(value) = found.into_value() else { return Ok(None) };
+        Ok(Some(BatchOp {
             value_b64: Some(encode_key64(&value.bytes)),
             content_type: Some(value.content_type),
             ttl: ttl_until(value.expires_at_ms),
             ..bulk::op(OpKind::Put, key)
-        })
+        }))
     }
+}
+
+fn delete(key: &[u8]) -> BatchOp {
+    bulk::op(OpKind::Delete, key)
 }
 
 fn put(key: &[u8], found: OpResult) -> BatchOp {
@@ -122,7 +157,7 @@ pub fn ttl_until(expires_at_ms: Option<u64>) -> Option<TtlField> {
 
 /// Retries transient failures indefinitely. A mirror can run for days, during which nodes fail and
 /// restart.
-async fn with_retries<T, F: Future<Output = Result<T, Error>>>(
+pub(super) async fn with_retries<T, F: Future<Output = Result<T, Error>>>(
     side: &Side,
     observer: &dyn Observer,
     attempt: impl Fn() -> F,

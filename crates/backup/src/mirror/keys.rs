@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::env::temp_dir;
 use std::io;
 use std::iter::Peekable;
+use std::sync::Arc;
 
 use backup_format::{Item, Sorted, Sorter};
 use bytes::Bytes;
@@ -22,13 +23,26 @@ pub struct KeySet {
     /// The keys since the last spill. A hot key is spilled only once for many changes.
     recent: HashSet<Bytes>,
     recent_bytes: usize,
+    /// The recent keys that were deleted or have expired.
+    removed: HashSet<Bytes>,
     spilled: Sorter,
     is_full: bool,
 }
 
 /// The keys of a [`KeySet`], each once.
 #[derive(Debug)]
-pub struct Keys(Peekable<Sorted>);
+pub struct Keys {
+    sorted: Peekable<Sorted>,
+    /// Some of the keys that were deleted or have expired.
+    pub removed: Arc<HashSet<Bytes>>,
+}
+
+/// What has happened to a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    Written,
+    Removed,
+}
 
 impl Default for KeySet {
     fn default() -> Self {
@@ -42,6 +56,7 @@ impl KeySet {
             memory_bytes_max,
             recent: HashSet::new(),
             recent_bytes: 0,
+            removed: HashSet::new(),
             spilled: Sorter::new(memory_bytes_max, temp_dir()),
             is_full: false,
         }
@@ -56,11 +71,24 @@ impl KeySet {
         self.is_full
     }
 
+    /// Returns whether a key is known to have been deleted, or to have expired.
+    pub fn has_removal_of(&self, key: &[u8]) -> bool {
+        self.removed.contains(key)
+    }
+
+    /// Like [`KeySet::insert`], and remembers a removal until the next spill.
+    pub fn record(&mut self, key: Bytes, change: Change) -> Result<(), Error> {
+        if change == Change::Removed {
+            self.removed.insert(key.clone());
+        }
+        self.insert(key)
+    }
+
     /// Adds a key.
     ///
     /// # Errors
     /// If the temporary file cannot grow. The set then has the key, but is full.
-    pub fn insert(&mut self, key: Bytes) -> Result<(), Error> {
+    fn insert(&mut self, key: Bytes) -> Result<(), Error> {
         assert!(!self.is_full, "a full set accepts no keys");
         let bytes = key.len() + KEY_OVERHEAD_BYTES;
         if self.recent.insert(key) {
@@ -81,11 +109,12 @@ impl KeySet {
             let _ = self.move_to_sorter();
         }
         let sorted = self.spilled.finish().map_err(temp_read_error)?;
-        Ok(Keys(sorted.peekable()))
+        Ok(Keys { sorted: sorted.peekable(), removed: Arc::new(self.removed) })
     }
 
     /// Fails once the file has taken half of the space that would be free without it.
     fn spill(&mut self) -> io::Result<()> {
+        self.removed.clear();
         self.move_to_sorter()?;
         match free_bytes(&temp_dir()) {
             Some(free) if free < self.spilled.spilled_bytes() => {
@@ -103,16 +132,20 @@ impl KeySet {
 
 impl Keys {
     pub fn is_exhausted(&mut self) -> bool {
-        self.0.peek().is_none()
+        self.sorted.peek().is_none()
     }
 
     /// Returns the next keys, up to `count_max`. Keys of one partition are adjacent.
     pub fn next_batch(&mut self, count_max: usize) -> Result<Vec<Bytes>, Error> {
         let mut keys = Vec::new();
         while keys.len() < count_max
-            && let Some(item) = self.0.next().transpose().map_err(temp_read_error)?
+            && let Some(item) = self.sorted.next().transpose().map_err(temp_read_error)?
         {
-            while self.0.next_if(|next| next.as_ref().is_ok_and(|next| *next == item)).is_some() {}
+            while self
+                .sorted
+                .next_if(|next| next.as_ref().is_ok_and(|next| *next == item))
+                .is_some()
+            {}
             keys.push(Bytes::copy_from_slice(item.key()));
         }
         Ok(keys)

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use backup_format::Range;
+use kvapi::batch::OpKind;
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -131,6 +132,10 @@ impl Shared {
 
         let mut ops = pair.next_writes(range).await?;
         while !ops.is_empty() {
+            if ops.iter().any(|op| op.op == OpKind::Delete) {
+                self.mirror.check_discards([range.start()]).await?;
+            }
+
             let write = async {
                 let _writing = self.writes.read().await;
                 self.mirror.write(ops).await

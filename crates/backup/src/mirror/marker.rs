@@ -8,6 +8,7 @@ use kvapi::{Client, GetOptions};
 use serde::{Deserialize, Serialize};
 
 use super::Side;
+use super::discards::Discards;
 use super::partition_set::PartitionSet;
 use crate::Error;
 
@@ -37,6 +38,9 @@ pub struct Marker {
     pub source_recoveries: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_recoveries: Option<u64>,
+    /// The source's discards that preceded the first copy, or that the operator has accepted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_discards: Option<Discards>,
 }
 
 impl Marker {
@@ -64,6 +68,11 @@ impl Marker {
             Some(token) => Ok(source.client().is_rolled_back(Bytes::new(), token).await?),
             None => Ok(false),
         }
+    }
+
+    /// Returns whether no run has begun to copy keys.
+    pub fn is_new(&self) -> bool {
+        self.seen.is_none() && self.resume_token().is_none() && self.source_discards.is_none()
     }
 
     /// Returns whether a comparison of both clusters has completed.

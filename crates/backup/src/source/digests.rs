@@ -58,7 +58,16 @@ impl Source {
         alive_at_ms: u64,
         keep: fn(Contents) -> T,
     ) -> Result<Vec<T>, Error> {
-        let partitions = self.partitions().await?;
+        self.snapshots_of(self.partitions().await?, alive_at_ms, keep).await
+    }
+
+    /// Like [`Source::snapshots`], for these partitions and in their order.
+    pub(crate) async fn snapshots_of<T>(
+        &self,
+        partitions: Vec<PartitionId>,
+        alive_at_ms: u64,
+        keep: fn(Contents) -> T,
+    ) -> Result<Vec<T>, Error> {
         let taken = partitions.into_iter().map(|partition| async move {
             let params = ContentsParams { digest: true, alive_at_ms, ..self.params(partition) };
             let mut last = None;

@@ -85,6 +85,7 @@ fn write_chunks(target: &Path, ranges: usize, salt: &str) -> Result<Manifest> {
         node: "node-100".to_owned(),
         may_be_old: false,
         cursor: None,
+        discards: 0,
     };
     manifest.partitions = (0..4096).map(point).collect();
     let mut original = target.to_owned();

@@ -22,6 +22,9 @@ pub struct Contents {
     pub head: PartitionHead,
     /// The cursor for the later [changes](crate::changes), if the partition records them.
     pub cursor: Option<String>,
+    /// How often an operator has discarded unreadable keys of the partition. Nodes before 0.7.0 do not
+    /// report that.
+    pub discards: Option<u32>,
     /// The response's `KV-Cut` header.
     cut: Option<HeaderValue>,
     first: Option<Bytes>,
@@ -111,10 +114,11 @@ impl Client {
         })?;
         let fields: serde_json::Value = serde_json::from_slice(&line[..end]).unwrap_or_default();
         let cursor = fields["cursor"].as_str().map(str::to_owned);
+        let discards = fields["discards"].as_u64().and_then(|count| count.try_into().ok());
 
         line.advance(end + 1);
         let first = Some(line.freeze());
-        Ok(Contents { head, cursor, cut, first, body })
+        Ok(Contents { head, cursor, discards, cut, first, body })
     }
 
     /// Requests [changes](crate::changes) from the node at this address.

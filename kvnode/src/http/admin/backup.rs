@@ -50,6 +50,7 @@ const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// Read a consistent snapshot of a partition from this node's replica.
 ///
 /// The first line is a `PartitionHead`, with a `cursor` if the partition records its changes.
+/// Its `discards` count how often an operator has discarded unreadable keys of the partition.
 /// The records follow in the backup format, then their count and digest. Requires
 /// read access to all keys.
 #[utoipa::path(
@@ -96,6 +97,7 @@ pub async fn contents(
         clock_ms: contents.clock_ms,
     };
     let mut head = serde_json::json!(head);
+    head["discards"] = contents.discards.into();
     if let Some(cursor) = contents.cursor {
         head["cursor"] = cursor.to_string().into();
     }

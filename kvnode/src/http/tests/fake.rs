@@ -521,9 +521,17 @@ impl AdminService for FakeNode {
             }
             backup_format::encode_end(&mut piece, &digest);
             sender.try_send(piece.freeze()).unwrap();
-            let PartitionState { version, clock_ms, .. } = store.state;
+            let PartitionState { version, clock_ms, discards, .. } = store.state;
             let needs_cut = store.state.transactions.needs_cut;
-            Ok(Contents { cursor: None, index: LogIndex(7), version, clock_ms, needs_cut, chunks })
+            Ok(Contents {
+                cursor: None,
+                index: LogIndex(7),
+                version,
+                clock_ms,
+                needs_cut,
+                discards,
+                chunks,
+            })
         })
     }
 
