@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use kvcore::identity::{Fence, IdentityConflict};
 use kvcore::{Event, Faults, GroupId};
+use placement::NodeId;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use storage::OpenError;
 use tokio::net::{TcpListener, TcpSocket};
@@ -27,7 +28,7 @@ use crate::frontend::state::Frontend;
 use crate::http::{App, AuditLog, HttpSecurity, HttpServer, serve};
 use crate::identity::admission::Fenced;
 use crate::node::service::NodeService;
-use crate::node::{Departure, Node, NodeConfig, StartError, set_store_aside};
+use crate::node::{Departure, Node, NodeConfig, StartError, move_store, set_store_aside};
 use crate::observability::logging;
 use crate::observability::logging::FilterError;
 use crate::observability::metrics::{Metrics, UPKEEP_INTERVAL};
@@ -56,6 +57,8 @@ enum AfterStop {
 enum Reset {
     Discard,
     SetAside,
+    /// Sets aside the intact store of this evicted node.
+    SetAsideEvicted(NodeId),
 }
 
 /// Why the node failed to start or to shut down cleanly.
@@ -327,6 +330,10 @@ async fn serve_until_stopped(
                 tracing::warn!("restarting as a new node: the cluster no longer needs this node's data");
                 reset = Some(Reset::Discard);
             }
+            Departure::SetAside(former) => {
+                tracing::warn!("restarting as a new node, to replace a member that is down; the old store is kept until all partitions are healthy");
+                reset = Some(Reset::SetAsideEvicted(former));
+            }
             Departure::Exit => tokio::select! {
                 () = prepare_to_leave(&node) => {}
                 name = next_signal(&mut terminate, &mut interrupt) => {
@@ -381,6 +388,9 @@ async fn reset_store(reset: Reset, config: &NodeConfig) -> Result<(), Failure> {
         Reset::Discard => storage::discard_directory(&config.data_dir).map_err(|source| {
             Failure::Runtime { context: "cannot discard the data directory", source }
         }),
+        Reset::SetAsideEvicted(former) => {
+            move_store(config, former).map_err(|error| StartError::Storage(error).into())
+        }
         Reset::SetAside => {
             if let Err(obstacle) = set_store_aside(config).await {
                 tracing::error!("this node keeps its store after all: {}", error_chain(&obstacle));

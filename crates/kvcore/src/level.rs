@@ -248,6 +248,8 @@ impl Level {
 
     /// A replica records that it needs a snapshot, and a comparison's verdict is logged.
     pub const VERDICTS: Self = Self(19);
+    /// A node that has left the ring stays registered while it has replicas, whoever has its name.
+    pub const PROTECTED_OLD_OWNERS: Self = Self(19);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::VERDICTS;

@@ -1,4 +1,4 @@
-//! Keeps the files of a corrupt store while its node starts again as its own replacement.
+//! Keeps the files of a corrupt or evicted store while its node starts again with a new identity.
 //!
 //! The files move to `damaged/NODE-ID`, which is a data directory itself. The empty directory remains
 //! after they are deleted, so that a disk that keeps failing is noticed.

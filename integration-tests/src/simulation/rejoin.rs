@@ -2,7 +2,8 @@
 
 use kvcore::GroupId;
 use kvcore::cluster::{ClusterCommand, ClusterState, PlanProposal};
-use kvcore::decisions::rejoin::{self, RejoinStep};
+use kvcore::decisions::rejoin::{self, Disposal, RejoinStep};
+use kvcore::report::{Downtime, Reports};
 
 use super::profile::MILLIS;
 use super::world::World;
@@ -41,12 +42,35 @@ impl World {
         }
     }
 
+    fn add_downtimes(&self, view: &ClusterState, reports: &mut Reports) {
+        for node in &self.nodes {
+            let (Some(process), Some(report)) = (&node.process, reports.get_mut(&node.id)) else {
+                continue;
+            };
+
+            for peer in view.nodes.keys() {
+                let Some(since) = process.eviction.unplanned_since(*peer) else { continue };
+                let downtime_ms = node.clock.local(self.now).since(since).as_millis() as u64;
+                let since_ms = (self.now / MILLIS).saturating_sub(downtime_ms);
+                let downtime = Downtime { since_ms, unplanned_since_ms: Some(since_ms) };
+                report.downtimes.insert(*peer, downtime);
+            }
+        }
+    }
+
     fn discard_if_safe(&mut self, number: usize, view: &ClusterState) {
         let node = self.nodes[number].id;
         let mut reports = self.reports();
         let Some(own) = reports.remove(&node) else { return };
-        if rejoin::check_discard(view, node, &own, &reports).is_err() {
-            return;
+        self.add_downtimes(view, &mut reports);
+
+        match rejoin::choose_disposal(view, node, &own, &reports, self.now / MILLIS) {
+            Err(_) => return,
+            Ok(Disposal::Discard) => {}
+            Ok(Disposal::SetAside) => {
+                self.counters.stores_set_aside += 1;
+                return self.wipe(number);
+            }
         }
 
         for replica in &own.replicas {

@@ -216,6 +216,8 @@ counters! {
     automatic_replacements,
     automatic_joins,
     automatic_discards,
+    /// Evicted nodes that started afresh before they could discard their data.
+    stores_set_aside,
     /// Upgrades finished.
     upgrades_finished,
     /// View changes, summed over all nodes.

@@ -10,6 +10,7 @@ mod isolation;
 mod large_moves;
 mod leadership;
 mod membership;
+mod mounts;
 mod policy;
 mod rebuilds;
 mod recovery;

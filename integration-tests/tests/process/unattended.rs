@@ -2,6 +2,7 @@
 //! certificates.
 
 mod certificates;
+mod mounts;
 mod rejoin;
 mod spares;
 mod startup;

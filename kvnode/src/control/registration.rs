@@ -156,7 +156,8 @@ impl Registrar {
     /// Derives the registration state from the current view.
     ///
     /// A node that was a member while this process ran, and is missing from the view, has left. A
-    /// node that starts after it has left registers again.
+    /// node that starts after it has left registers again. So does a node that rejoins, if it has left
+    /// only because it returned too late to keep its place.
     fn state_from_view(&self, was_member: bool) -> RegistrationState {
         let local = &self.local;
         local.view().with(|view| match view {
@@ -165,6 +166,7 @@ impl Registrar {
             Some(view) => {
                 if let Some(departure) = view.state.departed.get(&local.id())
                     && was_member
+                    && (departure.is_evicted || !self.has_vacancy(view))
                 {
                     return RegistrationState::Departed { is_lost: departure.is_evicted };
                 }
@@ -175,6 +177,10 @@ impl Registrar {
                 }
             }
         })
+    }
+
+    fn has_vacancy(&self, view: &View) -> bool {
+        self.rejoins && view.state.vacancies.contains_key(&self.local.registration().name)
     }
 
     fn set_state(&self, next: RegistrationState) {

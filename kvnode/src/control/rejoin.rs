@@ -8,7 +8,7 @@ use kvadmin::status::draft::{prepare, prepare_repair};
 use kvadmin::status::plans::with_names;
 use kvadmin::view::View;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, PlanProposal};
-use kvcore::decisions::rejoin::{self, DiscardObstacle, RejoinStep};
+use kvcore::decisions::rejoin::{self, DiscardObstacle, Disposal, RejoinStep};
 use kvcore::report::Reports;
 use placement::NodeId;
 use retry::Backoff;
@@ -79,13 +79,13 @@ impl Rejoiner {
         }
     }
 
-    /// Waits until this evicted node may discard its data, or returns why it never may.
-    pub async fn wait_until_discardable(&self) -> Result<(), DiscardObstacle> {
+    /// Waits until this evicted node may give up its store, or returns why it never may.
+    pub async fn wait_for_disposal(&self) -> Result<Disposal, DiscardObstacle> {
         let obstacles = LogOnce::default();
         let mut backoff = BACKOFF;
 
         loop {
-            match self.check_discard().await {
+            match self.choose_disposal().await {
                 Err(obstacle) if !obstacle.is_permanent() => {
                     if obstacles.failed((), &obstacle.to_string()) {
                         tracing::warn!(
@@ -99,7 +99,7 @@ impl Rejoiner {
         }
     }
 
-    async fn check_discard(&self) -> Result<(), DiscardObstacle> {
+    async fn choose_disposal(&self) -> Result<Disposal, DiscardObstacle> {
         let view = self.view.load().ok_or(DiscardObstacle::StillMember)?;
         let own = self.reporter.own().await;
         // A report of a blocked core lacks its replicas.
@@ -116,7 +116,7 @@ impl Rejoiner {
         let current = self.view.wait_until(|view| view.state.revision.get() >= revision);
         let view = timeout(RESPONSE_TIMEOUT, current).await;
         let view = view.map_err(|_elapsed| DiscardObstacle::StillMember)?;
-        rejoin::check_discard(&view.state, self.node, &own, &reports)
+        rejoin::choose_disposal(&view.state, self.node, &own, &reports, self.router.clock_ms())
     }
 }
 

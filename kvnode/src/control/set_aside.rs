@@ -1,4 +1,4 @@
-//! Deletes the files of a corrupt store once this node has replaced it (I9).
+//! Deletes the files of a corrupt or evicted store once the cluster cannot need them (I9).
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -31,6 +31,8 @@ impl SetAsideKeeper {
     /// Runs until no such store is left.
     pub async fn run(self) {
         let mut backoff = BACKOFF;
+        self.view.wait_until(|_| true).await;
+
         loop {
             let data_dir = self.data_dir.clone();
             let list = move || {
@@ -55,8 +57,12 @@ impl SetAsideKeeper {
     async fn try_delete(&self, store: &SetAsideStore, bytes: u64) -> Option<String> {
         // Messages show node IDs as names, which would spoil the directory's own name.
         let path = format!("the old store in {}", store.path.with_file_name("").display());
-        let detail = format!("this node has replaced a corrupt store, and keeps {path} for now");
-        self.alarms.notice(AlarmKind::DiskDamage, detail);
+        // A node sets an intact store aside only after its eviction.
+        if self.view.load().is_some_and(|view| !view.state.is_evicted(store.node)) {
+            let detail =
+                format!("this node has replaced a corrupt store, and keeps {path} for now");
+            self.alarms.notice(AlarmKind::DiskDamage, detail);
+        }
 
         match self.check_deletion(store).await {
             Ok(()) => {

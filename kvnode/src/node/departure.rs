@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use kvcore::decisions::rejoin::Disposal;
+use placement::NodeId;
+
 use super::Node;
 use crate::control::registration::RegistrationState;
 use crate::control::rejoin::Rejoiner;
@@ -13,11 +16,13 @@ pub enum Departure {
     Exit,
     /// It discards its data, and starts with a new identity.
     StartAfresh,
+    /// It sets the store of this identity aside, and starts with a new identity.
+    SetAside(NodeId),
 }
 
 impl Node {
     /// Waits until the node has left its cluster. An evicted node that rejoins also waits until it
-    /// may discard its data, and serves no keys meanwhile.
+    /// may give up its store, and serves no keys meanwhile.
     pub async fn departed(&self) -> Departure {
         let mut state = self.registration.clone();
         let has_left = |it: &RegistrationState| matches!(it, RegistrationState::Departed { .. });
@@ -30,8 +35,9 @@ impl Node {
         }
 
         self.router.close();
-        match self.rejoiner().wait_until_discardable().await {
-            Ok(()) => Departure::StartAfresh,
+        match self.rejoiner().wait_for_disposal().await {
+            Ok(Disposal::Discard) => Departure::StartAfresh,
+            Ok(Disposal::SetAside) => Departure::SetAside(self.local.id()),
             Err(obstacle) => {
                 tracing::error!(
                     "this evicted node keeps its data, because {obstacle}. To save its keys, run \

@@ -79,7 +79,7 @@ pub use departure::Departure;
 use housekeeping::{run_housekeeping, watch_disk, watch_pressure};
 use journal_sync::JournalSync;
 use peer_service::PeerHandler;
-pub use self_replacement::set_store_aside;
+pub use self_replacement::{move_store, set_store_aside};
 pub use start::{NodeConfig, StartError};
 use tasks::Tasks;
 use watchdog::{Watchdog, WatchdogHandle};

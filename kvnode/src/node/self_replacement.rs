@@ -110,12 +110,20 @@ impl Node {
 pub async fn set_store_aside(config: &NodeConfig) -> Result<(), NotReplaced> {
     let former = confirm(config).await?;
 
-    let path = config.data_dir.clone();
-    let _lock = storage::lock_directory(&path)?;
-    let what = "moving the damaged files of data directory";
-    SetAsideStore::create(&path, former).map_err(|source| OpenError::Io { what, path, source })?;
+    move_store(config, former)?;
     tracing::warn!("the corrupt store was set aside: starting as this node's replacement");
     Ok(())
+}
+
+/// Moves the files of the stopped node `former` aside.
+///
+/// # Errors
+/// The next start completes a move that has begun.
+pub fn move_store(config: &NodeConfig, former: NodeId) -> Result<(), OpenError> {
+    let path = config.data_dir.clone();
+    let _lock = storage::lock_directory(&path)?;
+    let what = "moving the files of data directory";
+    SetAsideStore::create(&path, former).map_err(|source| OpenError::Io { what, path, source })
 }
 
 fn may_try(config: &NodeConfig) -> bool {

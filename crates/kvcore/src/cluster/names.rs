@@ -11,6 +11,7 @@ use placement::{Change, NodeId, NodeName, NodeSpec, NodeState};
 use super::command::ClusterRejection;
 use super::plans::{record_departure, remove_from_directory};
 use super::state::{ClusterState, Health, NodeRecord, Registration};
+use crate::level::Level;
 
 impl ClusterState {
     /// Returns whether a node has left the directory, or is down while a live node has its address,
@@ -85,8 +86,15 @@ impl ClusterState {
         })
     }
 
+    /// Returns whether a node is not evicted, and has a replica that a plan has yet to retire. A
+    /// partition may need that replica for its majority.
+    pub(crate) fn is_old_owner(&self, node: NodeId) -> bool {
+        let mut running = self.open_moves().filter(|mv| !mv.stage.is_ended());
+        !self.is_evicted(node) && running.any(|mv| mv.lose.is_some_and(|lose| lose.node == node))
+    }
+
     /// Returns the other nodes in the directory that have this name.
-    fn others_named<'a>(
+    pub(crate) fn others_named<'a>(
         &'a self,
         name: &'a NodeName,
         node: NodeId,
@@ -166,7 +174,13 @@ fn replaced(changes: &[Change]) -> impl Iterator<Item = NodeId> {
 
 /// Removes a node that owns nothing from the directory. A node without replicas may register again.
 /// Otherwise the node is evicted, so that the data that a plan left on its disk is never used.
+///
+/// An old owner stays. It looks like a replacement once its own replacement is in the ring.
 fn deregister(state: &mut ClusterState, node: NodeId) {
+    if state.level >= Level::PROTECTED_OLD_OWNERS && state.is_old_owner(node) {
+        return;
+    }
+
     state.draft.retain(|change| change.nodes().all(|named| named != node));
     if state.open_moves().any(|mv| mv.is_on(node)) {
         let epoch = state.epoch();

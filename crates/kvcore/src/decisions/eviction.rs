@@ -157,7 +157,11 @@ impl EvictionTimers {
 /// Returns the changes of a repair that evicts these nodes. It keeps the joins of the plan that it
 /// supersedes if they are part of a repair, or if it would otherwise have too few nodes.
 pub(super) fn repair_changes(state: &ClusterState, lost: &BTreeSet<NodeId>) -> Vec<Change> {
-    let mut changes: Vec<Change> = lost.iter().map(|node| state.eviction_of(*node)).collect();
+    let eviction = |node: &NodeId| match state.eviction_of(*node) {
+        change if displaces_awaited_node(state, &change) => Change::Remove(*node),
+        change => change,
+    };
+    let mut changes: Vec<Change> = lost.iter().map(eviction).collect();
 
     if let Some(plan) = state.moving_plan().filter(|_| state.level >= Level::RESTRICTED_PLANS) {
         let is_needed = !leaves_enough_nodes(state, &changes) && state.is_blocked(plan);
@@ -166,6 +170,26 @@ pub(super) fn repair_changes(state: &ClusterState, lost: &BTreeSet<NodeId>) -> V
         }
     }
     changes
+}
+
+/// Returns whether a change gives the place of a node that a partition needs for its majority to a node
+/// of the same name.
+///
+/// No automatic repair does that. The new node may be the same machine without its volume. The partition
+/// recovers only if the volume returns, and the new node's replicas and votes disappear then.
+pub(super) fn displaces_awaited_node(state: &ClusterState, change: &Change) -> bool {
+    let Change::ReplaceLost { old, new } = change else { return false };
+    let has_same_name = state.nodes.get(old).is_some_and(|it| it.registration.name == new.name);
+
+    has_same_name && state.awaited_nodes().contains(old)
+}
+
+/// Returns whether an automatic repair must stay unpublished, because a partition has lost its majority
+/// since the repair began.
+#[must_use]
+pub fn is_repair_held(state: &ClusterState, plan: &Plan) -> bool {
+    plan.kind == PlanKind::Repair
+        && plan.changes.iter().any(|change| displaces_awaited_node(state, change))
 }
 
 fn leaves_enough_nodes(state: &ClusterState, changes: &[Change]) -> bool {
@@ -189,14 +213,7 @@ pub fn changes_of_draft(
 ) -> Vec<Change> {
     let Some(repair) = state.blocked_repair() else { return draft.to_vec() };
 
-    let is_overdue = |node: &NodeId| {
-        let downtime = |report: &NodeReport| {
-            let since_ms = report.downtimes.get(node)?.unplanned_since_ms?;
-            Some(Duration::from_millis(now_ms.saturating_sub(since_ms)))
-        };
-        let downtime = reports.values().filter_map(downtime).max();
-        repair_delay(state, *node).is_some_and(|delay| downtime >= Some(delay))
-    };
+    let is_overdue = |node: &NodeId| is_reported_overdue(state, *node, reports, now_ms);
     let overdue = state.stalling_nodes(repair).filter(is_overdue).collect();
 
     let changes = state.with_blocked_repair(draft, &overdue);
@@ -205,6 +222,21 @@ pub fn changes_of_draft(
     } else {
         state.with_blocked_repair(draft, &BTreeSet::new())
     }
+}
+
+/// Returns whether some node's timer shows that `node` has been down for the repair delay.
+pub(super) fn is_reported_overdue(
+    state: &ClusterState,
+    node: NodeId,
+    reports: &Reports,
+    now_ms: u64,
+) -> bool {
+    let downtime = |report: &NodeReport| {
+        let since_ms = report.downtimes.get(&node)?.unplanned_since_ms?;
+        Some(Duration::from_millis(now_ms.saturating_sub(since_ms)))
+    };
+    let downtime = reports.values().filter_map(downtime).max();
+    repair_delay(state, node).is_some_and(|delay| downtime >= Some(delay))
 }
 
 fn track(

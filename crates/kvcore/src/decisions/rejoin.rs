@@ -1,8 +1,8 @@
 //! Decides how a node that rejoins automatically regains its place in the ring.
 //!
 //! Such a node proposes its own plan, which group 0 checks like any other. An evicted node first
-//! discards its data and starts with a new identity. A node with a corrupt store keeps its files until
-//! its replacement is complete.
+//! gives up its store and starts with a new identity. A store that is corrupt, or that the cluster may
+//! still need, is set aside until all partitions are healthy.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,9 @@ use migration::{AbortReason, Phase, Plan, PlanId};
 use placement::{Change, NodeId, NodeName, NodeSpec, PartitionId};
 use thiserror::Error;
 
-use super::eviction::{Attempt, can_rebuild, repair_changes};
+use super::eviction::{
+    Attempt, can_rebuild, displaces_awaited_node, is_reported_overdue, repair_changes,
+};
 use super::survey::Survey;
 use super::unreadable::stuck_partitions;
 use crate::cluster::{ClusterState, Recovery};
@@ -60,7 +62,11 @@ fn replacement(state: &ClusterState, member: NodeId, this_node: NodeId) -> Optio
 
     let weight = state.ring.topology().get(member)?.weight;
     let new = NodeSpec { weight, ..state.spec(this_node)? };
-    Some(RejoinStep::Replace(Attempt::Evict(evictions_with(state, member, Some(new)))))
+    let changes = evictions_with(state, member, Some(new));
+    if changes.iter().any(|change| displaces_awaited_node(state, change)) {
+        return None;
+    }
+    Some(RejoinStep::Replace(Attempt::Evict(changes)))
 }
 
 /// Returns the changes of a repair that evicts `member` and the nodes that the unpublished plan evicts.
@@ -80,6 +86,9 @@ fn evictions_with(state: &ClusterState, member: NodeId, new: Option<NodeSpec>) -
 fn join(state: &ClusterState, this_node: NodeId) -> Option<RejoinStep> {
     let spec = state.spec(this_node)?;
     let vacancy = state.vacancies.get(&spec.name)?;
+    if state.others_named(&spec.name, this_node).any(|former| state.is_old_owner(former)) {
+        return None;
+    }
 
     if let Some(plan) = state.moving_plan() {
         let is_stuck = matches!(
@@ -167,8 +176,17 @@ fn is_left_out(state: &ClusterState, node: NodeId) -> bool {
     state.recoveries.iter().any(|recovery| recovery.lost_nodes.contains_key(&node))
 }
 
-/// Checks that the corrupt store of the node `former` may be deleted (I9). Its partitions are unknown,
-/// so all must be healthy.
+/// Returns whether a partition was recovered after a node's eviction.
+fn is_recovered_since_eviction(state: &ClusterState, node: NodeId) -> bool {
+    let Some(departure) = state.departed.get(&node) else { return false };
+    let published = state.history.iter().find(|record| record.epoch == departure.epoch);
+    let evicted_ms = published.map_or(0, |record| record.activated_at_ms);
+
+    state.recoveries.iter().any(|it| !it.survivors.is_empty() && it.at_ms >= evicted_ms)
+}
+
+/// Checks that the store that the node `former` has set aside may be deleted (I9). Its partitions are
+/// unknown, so all must be healthy.
 ///
 /// # Errors
 /// Returns a permanent obstacle if there is one, and otherwise the first obstacle.
@@ -177,7 +195,7 @@ pub fn check_deletion(
     former: NodeId,
     reports: &Reports,
 ) -> Result<(), DiscardObstacle> {
-    if is_left_out(state, former) {
+    if is_left_out(state, former) || is_recovered_since_eviction(state, former) {
         return Err(DiscardObstacle::Recovered);
     }
     if let Some((partition, _)) = stuck_partitions(reports).pop_first() {
@@ -218,6 +236,64 @@ impl DiscardObstacle {
             | Self::UnreadableKeys(_) => false,
         }
     }
+}
+
+/// How an evicted node gives up its store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Disposal {
+    Discard,
+    /// The new node keeps the files until [`check_deletion`] passes.
+    SetAside,
+}
+
+/// Decides how an evicted node gives up its store. `own` is its report, `reports` are fresh reports of the
+/// other nodes, and `now_ms` is the cluster's wall time.
+///
+/// A discard waits for all owners. If an owner is not expected back, its repair may in turn wait for this
+/// node, which then sets its store aside.
+///
+/// # Errors
+/// Returns why the node must keep its store in place.
+pub fn choose_disposal(
+    state: &ClusterState,
+    this_node: NodeId,
+    own: &NodeReport,
+    reports: &Reports,
+    now_ms: u64,
+) -> Result<Disposal, DiscardObstacle> {
+    let Err(obstacle) = check_discard(state, this_node, own, reports) else {
+        return Ok(Disposal::Discard);
+    };
+    if obstacle.is_permanent() || state.level < Level::DISK_REPAIR {
+        return Err(obstacle);
+    }
+    let Some(departure) = state.departed.get(&this_node).filter(|it| it.is_evicted) else {
+        return Err(obstacle);
+    };
+
+    // A member of the same name ran in this node's place, so it does not return while this node runs.
+    let is_lost = |member: &NodeSpec| {
+        state.is_down(member.id)
+            && (member.name == departure.name
+                || is_reported_overdue(state, member.id, reports, now_ms))
+    };
+    if state.ring.nodes().iter().any(is_lost) && are_served_without(state, own, reports) {
+        Ok(Disposal::SetAside)
+    } else {
+        Err(obstacle)
+    }
+}
+
+/// Returns whether each partition in the report `own` has a majority and an intact leader on other nodes.
+fn are_served_without(state: &ClusterState, own: &NodeReport, reports: &Reports) -> bool {
+    let without_majority = state.without_majority();
+    let has_intact_leader = |partition: PartitionId| {
+        let mut replicas = reports.values().filter_map(|report| report.replica(partition));
+        replicas.any(|it| it.raft.role == RaftRole::Leader && !it.raft.is_damaged)
+    };
+
+    let mut partitions = own.replicas.iter().map(|replica| replica.partition);
+    partitions.all(|it| !without_majority.contains_key(&it) && has_intact_leader(it))
 }
 
 /// Checks that an evicted node may destroy all its replicas (I9 and I14). `own` is its report, and

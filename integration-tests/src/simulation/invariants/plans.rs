@@ -34,6 +34,9 @@ impl World {
         let survivors = recovered.map(|recovery| recovery.survivors.len() as u64);
         self.counters.partitions_recovered += survivors.sum::<u64>();
         i6_epochs_increase_by_one(before, after)?;
+        if self.setup.level >= Level::PROTECTED_OLD_OWNERS {
+            only_a_recovery_evicts_an_awaited_node(before, after)?;
+        }
         if self.setup.level >= Level::OVERLAPPING_PLAN_RECOVERY {
             after
                 .check_plans()
@@ -466,5 +469,22 @@ fn update_counters(before: &ClusterState, after: &ClusterState, counters: &mut C
                 Stage::Running(_) | Stage::Done | Stage::Aborted(_) => {}
             }
         }
+    }
+}
+
+/// A node that a partition needs for its majority is evicted only by an operator's recovery.
+fn only_a_recovery_evicts_an_awaited_node(
+    before: &ClusterState,
+    after: &ClusterState,
+) -> Result<(), Violation> {
+    if before.recoveries != after.recoveries || before.departed == after.departed {
+        return Ok(());
+    }
+
+    match before.awaited_nodes().into_iter().find(|node| after.is_evicted(*node)) {
+        Some(node) => {
+            Err(Violation::new("eviction", format!("{node} is evicted, but a majority needs it")))
+        }
+        None => Ok(()),
     }
 }

@@ -62,7 +62,7 @@ fn run_with_returning_nodes(setup: Setup) -> Outcome {
     Outcome { counters, trace, simulated, violation: None }
 }
 
-fn has_every_node_in_ring(world: &World) -> bool {
+pub(super) fn has_every_node_in_ring(world: &World) -> bool {
     world.oracle.cluster().is_some_and(|state| {
         let topology = state.ring.topology();
         world.nodes.iter().all(|node| topology.get(node.id).is_some())

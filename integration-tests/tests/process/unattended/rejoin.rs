@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::mistakes::operator::{eventually, expect, expect_no_warning, get_text};
 
-async fn rejoining(nodes: usize) -> anyhow::Result<Cluster> {
+pub(super) async fn rejoining(nodes: usize) -> anyhow::Result<Cluster> {
     let arguments = vec!["--rejoin".to_owned()];
     Cluster::start(ClusterOptions { nodes, arguments, ..ClusterOptions::default() }).await
 }
@@ -25,7 +25,11 @@ fn lose_volume(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     cluster.node(node).start()
 }
 
-async fn wait_stage(cluster: &Cluster, node: usize, stage: NodeStage) -> anyhow::Result<NodeInfo> {
+pub(super) async fn wait_stage(
+    cluster: &Cluster,
+    node: usize,
+    stage: NodeStage,
+) -> anyhow::Result<NodeInfo> {
     wait_for(&format!("{stage:?}"), READY_DEADLINE, async || match cluster.info(node).await {
         Ok(info) if info.stage == stage => Ok(info),
         other => Err(format!("{other:?}")),
@@ -47,7 +51,7 @@ async fn wait_until_voting(cluster: &Cluster, node: usize) -> anyhow::Result<()>
 }
 
 /// Stops a node, and waits until the automatic repair has evicted it.
-async fn evict(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
+pub(super) async fn evict(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     let id = cluster.info(node).await?.id;
     cluster.node(node).kill()?;
     expect(cluster, "settings --repair-after 1s", 0, "").await?;

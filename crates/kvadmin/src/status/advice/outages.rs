@@ -50,6 +50,20 @@ pub(super) fn restart(
 
     let is_up = |node: NodeId| view.node(node).is_some_and(|it| it.health == Health::Up);
     let has_successor = |node: &NodeStatus| view.state.successor(node.id).is_some_and(is_up);
+
+    // A volume that is not mounted looks like a lost disk, but a replacement restores no majority.
+    let is_awaited = |node: &&NodeStatus| {
+        let is_voter = view.state.group0.iter().any(|voter| voter.node == node.id);
+        let is_awaited_voter = is_voter && !availability.can_change_membership;
+        is_down(node) && (needed.contains(&node.id) || is_awaited_voter)
+    };
+    let awaited: Vec<&NodeStatus> = nodes.iter().filter(is_awaited).collect();
+    let lacks_directory =
+        |node: &&NodeStatus| is_displaced(reports, node.id) || has_successor(node);
+    if !awaited.is_empty() && awaited.iter().all(lacks_directory) {
+        return Some(restore_directories(&awaited));
+    }
+
     let (with_successor, down): (Vec<&NodeStatus>, Vec<_>) =
         nodes.iter().filter(is_missing).partition(|node| has_successor(node));
 
@@ -149,6 +163,18 @@ pub(super) fn restart(
         _ if can_remove(view, first.id) => format!("{start}, or remove it: `kvctl remove {name}`"),
         _ => start,
     })
+}
+
+/// Advice for nodes that run with other data directories than those that a majority needs.
+fn restore_directories(nodes: &[&NodeStatus]) -> String {
+    let (directories, disks) = match nodes {
+        [_] => ("its previous data directory", "that disk is"),
+        _ => ("their previous data directories", "those disks are"),
+    };
+    format!(
+        "check the mounts, and restart {} with {directories}; only if {disks} lost, `kvctl recover`",
+        all_of(nodes.iter().map(|node| &node.name))
+    )
 }
 
 /// Returns the number of partitions that have a majority, but no intact and current replica.

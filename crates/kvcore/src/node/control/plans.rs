@@ -17,6 +17,7 @@ use crate::cluster::{
     ClusterCommand, ClusterState, Health, NextAdvance, Unavailable, abort_obsolete_repair,
     advances, are_replicas_caught_up, has_only_evicted_nodes, stuck_moves,
 };
+use crate::decisions::eviction::is_repair_held;
 use crate::faults::Hold;
 use crate::group::Turn;
 use crate::ids::{GroupId, Revision, Term};
@@ -270,6 +271,9 @@ impl<R> Evaluation<'_, R> {
     ) -> bool {
         let is_held = self.host.hold == Some(Hold::At(Step::Verified));
         if is_held || may_publish(plan).is_err() || has_only_evicted_nodes(state, plan) {
+            return false;
+        }
+        if is_repair_held(state, plan) {
             return false;
         }
         turn.faults.publish_unverified()
