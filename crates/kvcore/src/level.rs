@@ -256,6 +256,8 @@ impl Level {
     pub const BLOB_TAGS: Self = Self(19);
     /// Each table file of the Raft logs names the last entry of each group.
     pub const LOG_TABLE_ENDS: Self = Self(19);
+    /// A node that has left the ring stays registered while it has replicas, whoever has its name.
+    pub const PROTECTED_OLD_OWNERS: Self = Self(19);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::VERDICTS;

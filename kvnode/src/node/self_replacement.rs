@@ -110,20 +110,24 @@ impl Node {
 pub async fn set_store_aside(config: &NodeConfig) -> Result<(), NotReplaced> {
     let former = confirm(config).await?;
 
+    move_store(config, former)?;
+    tracing::warn!("the corrupt store was set aside: starting as this node's replacement");
+    Ok(())
+}
+
+/// Moves the files of the stopped node `former` aside.
+///
+/// # Errors
+/// The next start completes a move that has begun.
+pub fn move_store(config: &NodeConfig, former: NodeId) -> Result<(), OpenError> {
     let directory = &config.data_dir;
     let _lock = storage::lock_directory(directory)?;
     directory.exit_if_moved();
     directory.release_store();
 
     let path = directory.configured().to_owned();
-    let what = "moving the damaged files of data directory";
-    SetAsideStore::create(directory, former).map_err(|source| OpenError::Io {
-        what,
-        path,
-        source,
-    })?;
-    tracing::warn!("the corrupt store was set aside: starting as this node's replacement");
-    Ok(())
+    let what = "moving the files of data directory";
+    SetAsideStore::create(directory, former).map_err(|source| OpenError::Io { what, path, source })
 }
 
 fn may_try(config: &NodeConfig) -> bool {

@@ -121,7 +121,7 @@ impl Router {
         if self.store.may_be_wrong((partition, record.generation), request.is_linearizable) {
             return Err(RequestError::Disputed { partition });
         }
-        let PartitionState { version, offset, transactions, .. } = progress.state;
+        let PartitionState { version, offset, transactions, discards, .. } = progress.state;
         let clock_ms = progress.state.wall_ms();
 
         let (chunks, unsent) = mpsc::channel(CHUNKS_MAX);
@@ -146,7 +146,7 @@ impl Router {
         let needs_cut = transactions.needs_cut;
         let log = AppliedLog { last: progress.applied, term_ranges: record.term_ranges };
         let cursor = ChangeCursor::at(&progress.state, &log);
-        Ok(Contents { cursor, index, version, clock_ms, needs_cut, chunks: receiver })
+        Ok(Contents { cursor, index, version, clock_ms, needs_cut, discards, chunks: receiver })
     }
 
     /// Returns the read point at which the local replica is at a cut.
