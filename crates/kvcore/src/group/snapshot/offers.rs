@@ -48,6 +48,8 @@ pub(crate) struct ClusterSnapshot {
 #[derive(Debug, Default)]
 pub(crate) struct Offers {
     building: bool,
+    /// Whether the data of the build in progress has been distrusted or replaced since it began.
+    is_build_obsolete: bool,
     /// The number of consecutive failed builds. The next build waits until `build_not_before`.
     build_failures: u32,
     build_not_before: Time,
@@ -141,12 +143,18 @@ impl Offers {
         turn: &mut Turn<'_, R>,
     ) {
         self.building = false;
+        let is_obsolete = std::mem::take(&mut self.is_build_obsolete);
         let Some(built) = built else {
             let backoff = retry_backoff(self.build_failures, turn.settings);
             self.build_failures = self.build_failures.saturating_add(1);
             self.build_not_before = turn.now + backoff;
             return;
         };
+        if is_obsolete {
+            turn.effects.push(Effect::DropSnapshot { group: raft.group, manifest: built.manifest });
+            return;
+        }
+
         self.build_failures = 0;
         self.add(raft, built, turn.now);
         self.tick(raft, wanted, turn);
@@ -167,8 +175,9 @@ impl Offers {
         raft.raw.mut_store().offer_snapshots(snapshots);
     }
 
-    /// Drops all snapshots.
+    /// Drops all snapshots, including one that is being built.
     pub fn drop_all<R>(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
+        self.is_build_obsolete = self.building;
         self.drop_unless(raft, |_| false, turn);
     }
 
