@@ -77,9 +77,11 @@ impl<R> Replica<R> {
     }
 
     /// Returns whether committed entries may be applied. A damaged replica applies as far as it can,
-    /// because a rebuild needs sources with recent rows.
+    /// because a rebuild needs sources with recent rows. After a promise it stops, because it could
+    /// otherwise pass the discarder with the rows that are being discarded.
     pub(super) fn may_apply(&self) -> bool {
         self.raft.damage().is_none_or(|damage| damage == Damage::Unreadable)
+            && self.raft.snapshot_need().is_none()
             && !self.rebuilder.is_running()
     }
 
