@@ -73,6 +73,11 @@ fn apply_command<R: Records>(
         return Ok(WriteOutcome::ReadOnly { until_ms });
     }
 
+    // A leader can propose such a command before it has applied the verdict.
+    if state.dispute.is_some_and(|disputed| command.keys().any(|key| disputed.contains(key))) {
+        return Ok(WriteOutcome::Disputed);
+    }
+
     // This precedes the idempotency records, which must not store a blocked attempt.
     if let Some(blocker) = transaction::blocker(state, records, &command)? {
         return Ok(WriteOutcome::Blocked(blocker));

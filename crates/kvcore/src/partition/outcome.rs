@@ -74,6 +74,9 @@ pub enum WriteOutcome {
     /// Read-only mode was enabled, but prepared transactions may still write. Resolve them, then
     /// repeat the command. Since feature level 15.
     ReadOnlyPending,
+    /// Nothing changed, because the replicas may have different values of a key. Its client gets a
+    /// rejection instead. Since feature level 19.
+    Disputed,
 }
 
 /// The outcome of a command with one write, whichever encoding the command had.
@@ -119,6 +122,7 @@ impl WriteOutcome {
             | Self::ReadOnlySet(_)
             | Self::Blocked(_)
             | Self::Transaction(_)
+            | Self::Disputed
             | Self::ReadOnlyPending => None,
         }
     }

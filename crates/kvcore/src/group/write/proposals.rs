@@ -7,7 +7,7 @@ use crate::cluster::{ClusterCommand, ClusterOutcome};
 use crate::event::{CommitTimes, Effect, Reply};
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
-use crate::ids::{LogIndex, Term};
+use crate::ids::{GroupId, LogIndex, LogPosition, Term};
 use crate::partition::transaction::{Blocker, CutId, TransactionOutcome};
 use crate::partition::{Command, Verdict, WriteOutcome};
 use crate::rejection::Rejection;
@@ -240,15 +240,17 @@ impl<R> Proposals<R> {
     /// Returns the blocked commands instead of responding to them.
     pub fn resolve(
         &mut self,
+        group: GroupId,
         index: LogIndex,
         term: Term,
         outcomes: &Outcomes,
         turn: &mut Turn<'_, R>,
     ) -> Vec<BlockedProposal<R>> {
+        let position = LogPosition { index, term };
         let mut blocked = Vec::new();
         while self.current.front().is_some_and(|proposal| proposal.index <= index) {
             let proposal = self.current.pop_front().expect("the queue is not empty");
-            blocked.extend(respond(proposal, index, term, outcomes, turn));
+            blocked.extend(respond(proposal, group, position, outcomes, turn));
         }
         if self.orphans.is_empty() {
             return blocked;
@@ -261,7 +263,7 @@ impl<R> Proposals<R> {
         self.orphans = orphans;
         let resolved: Vec<Proposal<R>> = resolved;
         for proposal in resolved {
-            blocked.extend(respond(proposal, index, term, outcomes, turn));
+            blocked.extend(respond(proposal, group, position, outcomes, turn));
         }
         blocked
     }
@@ -290,8 +292,8 @@ impl<R> Proposals<R> {
 
 fn respond<R>(
     proposal: Proposal<R>,
-    index: LogIndex,
-    term: Term,
+    group: GroupId,
+    LogPosition { index, term }: LogPosition,
     outcomes: &Outcomes,
     turn: &mut Turn<'_, R>,
 ) -> Vec<BlockedProposal<R>> {
@@ -313,9 +315,13 @@ fn respond<R>(
         }
 
         let reply = match outcomes {
-            Outcomes::Partition(outcomes) => outcomes
-                .get(position)
-                .map_or(Reply::Unknown, |outcome| Reply::Written(outcome.clone())),
+            Outcomes::Partition(outcomes) => match outcomes.get(position).zip(group.partition()) {
+                Some((WriteOutcome::Disputed, partition)) => {
+                    Reply::Rejected(Rejection::Disputed { partition })
+                }
+                Some((outcome, _)) => Reply::Written(outcome.clone()),
+                None => Reply::Unknown,
+            },
             Outcomes::Cluster(outcomes) => outcomes
                 .get(position)
                 .map_or(Reply::Unknown, |outcome| Reply::Cluster(outcome.clone())),

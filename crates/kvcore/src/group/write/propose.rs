@@ -177,8 +177,8 @@ impl<R> Proposer<R> {
         outcomes: &Outcomes,
         turn: &mut Turn<'_, R>,
     ) {
-        let blocked =
-            self.proposals.resolve(LogIndex(entry.index), Term(entry.term), outcomes, turn);
+        let index = LogIndex(entry.index);
+        let blocked = self.proposals.resolve(raft.group, index, Term(entry.term), outcomes, turn);
         let Outcomes::Partition(outcomes) = outcomes else { return };
         if blocked.is_empty() && !self.lock_queue.has_commands() {
             return;
