@@ -86,7 +86,15 @@ pub(super) fn judge(raft: &RaftGroup, pending: &PendingComparison, level: Level)
 
     let mut voters = configuration.voters.iter().chain(&configuration.voters_outgoing);
     let is_complete = voters.all(|voter| pending.digests.contains_key(voter));
-    count(&ballots, is_complete)
+    let mut judgement = count(&ballots, is_complete);
+
+    // Copies agree with their source even if it is wrong. Once verified, they could outvote an absent old
+    // owner that has the right data.
+    let independent = ballots.iter().filter(|ballot| ballot.origin.is_independent).count();
+    if independent < 2 && ballots.len() < configuration.members.len() {
+        judgement.right.clear();
+    }
+    judgement
 }
 
 fn count(ballots: &[Ballot<'_>], is_complete: bool) -> Judgement {
