@@ -165,7 +165,7 @@ async fn an_outvoted_leader_never_serves_again_and_its_rows_are_saved() -> anyho
     expect(&cluster, &format!("import {path}"), 0, "").await?;
     expect(&cluster, &get, 0, "wrong").await?;
     let plan = cluster.directory().join("plan.jsonl").display().to_string();
-    let undo = format!("undo {backups} --prefix= --plan {plan} --yes");
+    let undo = format!("undo {backups} --prefix= --plan {plan} --overwrite --yes");
     expect(&cluster, &undo, 0, "").await?;
     expect(&cluster, &get, 0, "right").await?;
 

@@ -21,7 +21,7 @@ async fn check_rejected(cluster: &Cluster) -> anyhow::Result<()> {
     let backups = cluster.directory().join("backups").display().to_string();
     for command in [
         format!("get {KEY}"),
-        format!("get {KEY} --stale"),
+        format!("get {KEY} --consistency stale"),
         format!("put {KEY} new"),
         "scan".to_owned(),
         format!("backup create {backups}"),
