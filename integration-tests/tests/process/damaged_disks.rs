@@ -199,9 +199,7 @@ async fn a_running_node_replaces_itself_when_a_scrub_finds_its_votes_damaged() -
     let ledger = Ledger::default();
     fill(&cluster, &ledger, "key").await?;
     let former = cluster.info(2).await?.id;
-    // A restart flushes the memtables to table files.
-    stop(&cluster, 2).await?;
-    cluster.restart(2).await?;
+    expect(&cluster, "compact n3", 0, "").await?;
 
     flip(&table_of(&cluster, 2, "meta")?, 30)?;
     run_on(&[cluster.node(0)], "scrub").await?;

@@ -20,6 +20,8 @@ const TAIL_BYTES: usize = 2 << 10;
 async fn flush_log(cluster: &Cluster, node: usize) -> anyhow::Result<PathBuf> {
     cluster.node(node).kill()?;
     cluster.restart(node).await?;
+    // Otherwise RocksDB soon rewrites the file.
+    expect(cluster, &format!("compact n{}", node + 1), 0, "").await?;
     table_of(cluster, node, "log")
 }
 
