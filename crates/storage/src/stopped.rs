@@ -32,7 +32,7 @@ use self::scan::{Event, Hole, scan};
 pub use self::shadow::with_original_paths;
 use self::shadow::{Shadow, Strictness, newest_manifest};
 use super::boot::parse_index;
-use super::damage::{Ages, ReadRowsError, RowReader, is_inconclusive, is_io_damage};
+use super::damage::{Ages, Cause, ReadRowsError, RowReader, is_inconclusive};
 use super::error::{Damage, OpenError, StorageError, chain};
 use super::identity::{self, FORMAT_FILE, LOCK_FILE, STORE};
 use super::internals::{Files, TableItem};
@@ -116,7 +116,7 @@ impl StoppedStore {
         let mut losses = Vec::new();
         let level = match identity::read_level(path) {
             Ok(Some(level)) => level,
-            Err(OpenError::Io { source, .. }) if !is_io_damage(&source) => {
+            Err(OpenError::Io { source, .. }) if Cause::of_io(&source) == Cause::Inconclusive => {
                 return Err(read_error(path, source));
             }
             Ok(None) | Err(OpenError::Foreign { .. } | OpenError::Io { .. }) => {

@@ -14,7 +14,7 @@ use kvcore::Level;
 use parking_lot::MutexGuard;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::damage::is_io_damage;
+use super::damage::unless_damaged;
 use super::database::Database;
 use super::small_files;
 use super::wal::{self, Position, WalDamage, WalError};
@@ -37,11 +37,8 @@ pub(super) struct SyncMark {
 pub(super) fn try_read(directory: &Path, name: &str) -> io::Result<Option<SyncMark>> {
     let mut later = None;
     for path in small_files::both(directory, name) {
-        match fs::read(path) {
-            Ok(bytes) => later = later.max(decode(&bytes)),
-            Err(error) if is_io_damage(&error) => {}
-            Err(error) => return Err(error),
-        }
+        let bytes = unless_damaged(fs::read(path))?;
+        later = later.max(bytes.and_then(|bytes| decode(&bytes)));
     }
     Ok(later)
 }

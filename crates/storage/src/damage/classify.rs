@@ -27,12 +27,11 @@ pub(crate) enum Cause {
     Corrupt,
     /// The bytes cannot be read. This can pass, as with a loose cable.
     Media,
-    /// Nothing has the file's name, or a directory has.
     Missing,
     /// An OS error that says nothing about the file, such as a lack of descriptors, memory or
     /// permissions. The file is unchecked.
     Inconclusive,
-    /// Neither an OS error nor a corruption.
+    /// A retry does not help, but the disk is not to blame, as when a directory has the file's name.
     Other,
 }
 
@@ -53,7 +52,8 @@ impl Cause {
 
     fn of_errno(errno: i32) -> Self {
         match errno {
-            libc::ENOENT | libc::EISDIR => Self::Missing,
+            libc::ENOENT => Self::Missing,
+            libc::EISDIR => Self::Other,
             errno if MEDIA_ERRORS.contains(&errno) => Self::Media,
             _ => Self::Inconclusive,
         }
@@ -82,7 +82,7 @@ pub(crate) fn is_inconclusive(message: &str) -> bool {
     Cause::of_message(message) == Cause::Inconclusive
 }
 
-/// Returns `None` if a read has failed because the file is damaged.
+/// Returns `None` if a read has failed because the file is unusable.
 pub(crate) fn unless_damaged<T>(read: io::Result<T>) -> io::Result<Option<T>> {
     match read {
         Err(error) if Cause::of_io(&error) == Cause::Inconclusive => Err(error),
@@ -121,8 +121,9 @@ mod tests {
             ENOMEM, ENOSPC, ESTALE, ETIMEDOUT, EUCLEAN,
         };
 
-        let damage = [EIO, ENODATA, EILSEQ, EBADMSG, EUCLEAN, ENOENT, EISDIR];
-        let others = [EMFILE, ENFILE, ENOMEM, EACCES, ENOSPC, ENOLINK, ETIMEDOUT, EINVAL, ESTALE];
+        let damage = [EIO, ENODATA, EILSEQ, EBADMSG, EUCLEAN, ENOENT];
+        let others =
+            [EMFILE, ENFILE, ENOMEM, EACCES, ENOSPC, ENOLINK, ETIMEDOUT, EINVAL, ESTALE, EISDIR];
         for errno in damage.into_iter().chain(others) {
             let error = io::Error::from_raw_os_error(errno);
             let cause = Cause::of_io(&error);
