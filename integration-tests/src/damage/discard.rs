@@ -30,7 +30,7 @@ pub async fn lose_keys(
     testbed.backups.wait_for_mirror(workload).await?;
 
     testbed.stop(&ALL_NODES, fault.is_killed).await?;
-    Injector::new(testbed, fault)?.damage_files()?;
+    Injector::new(testbed, fault)?.damage_files(workload)?;
     testbed.start_nodes(&ALL_NODES)?;
 
     Supervisor::new(testbed).during(Box::pin(follow_advice(testbed, workload))).await
@@ -61,8 +61,7 @@ async fn follow_advice(testbed: &Testbed, workload: &mut Workload) -> anyhow::Re
 async fn find_unreadable_partition(testbed: &Testbed) -> anyhow::Result<u32> {
     let advice = testbed.next_step().await?;
     let Some((_, rest)) = advice.split_once(COMMAND) else {
-        // This scrub only has to find the damage.
-        let _ = testbed.kvctl(&["scrub"]).await;
+        testbed.start_scrub().await;
         bail!("the next step is: {advice}");
     };
     let (partition, _) = rest.split_once('`').context("the command has no end")?;

@@ -20,6 +20,8 @@ use crate::wait::wait_for;
 /// Size of a range whose first and last third have their middles more than two table blocks and two
 /// disk blocks apart, so that damage at both places cannot reach the same key.
 const RANGE_BYTES_MIN: u64 = 40 << 10;
+/// Bytes of a value that identify it in a file.
+const NEEDLE_BYTES: usize = 12;
 /// A compaction can remove a file that was just created.
 const PREPARATIONS_MAX: usize = 3;
 
@@ -66,7 +68,7 @@ pub async fn damage_stopped_nodes(
 
     let stopped: Vec<usize> = fault.victims().iter().copied().chain(fault.late_node).collect();
     injector.testbed.stop(&stopped, fault.is_killed).await?;
-    injector.damage_files()
+    injector.damage_files(workload)
 }
 
 impl<'a> Injector<'a> {
@@ -82,8 +84,8 @@ impl<'a> Injector<'a> {
     }
 
     /// Damages a file of each victim, which must be stopped or paused.
-    pub fn damage_files(mut self) -> anyhow::Result<()> {
-        for target in self.choose_targets()? {
+    pub fn damage_files(mut self, workload: &Workload) -> anyhow::Result<()> {
+        for target in self.choose_targets(workload)? {
             let change = self.damage(&target)?;
             let node = self.testbed.cluster.node(target.node);
             let path = target.file.path.strip_prefix(&node.data_dir)?.display();
@@ -182,9 +184,9 @@ impl<'a> Injector<'a> {
         self.testbed.note(format!("{name} joins {zone}"))
     }
 
-    fn choose_targets(&mut self) -> anyhow::Result<Vec<Target>> {
+    fn choose_targets(&mut self, workload: &Workload) -> anyhow::Result<Vec<Target>> {
         if self.fault.scenario == Scenario::Discard {
-            self.targets_at_the_same_keys()
+            self.targets_at_the_same_key(workload)
         } else if self.fault.scenario != Scenario::All {
             Ok(vec![self.any_target()?])
         } else if self.defect.damage.is_local() {
@@ -207,7 +209,7 @@ impl<'a> Injector<'a> {
     /// partition's bytes in it.
     fn targets_in_the_same_file(&mut self) -> anyhow::Result<Vec<Target>> {
         let partition = self.rng.random_range(0..PARTITIONS);
-        let mut targets: Vec<Target> = Vec::new();
+        let mut targets = Vec::new();
 
         for (third, &node) in (0..).zip(self.fault.victims()) {
             let file = match self.defect.file {
@@ -216,11 +218,6 @@ impl<'a> Injector<'a> {
             };
             let (start, bytes) = estimate_range(&file, partition);
             ensure!(bytes >= RANGE_BYTES_MIN, "too few keys are in {file:?}");
-
-            if let Some(Target { file: first, .. }) = targets.first() {
-                let is_alike = first.bytes.abs_diff(file.bytes) < first.bytes / 10;
-                ensure!(is_alike, "{first:?} and {file:?} do not hold the same keys");
-            }
             targets.push(Target { node, file, offset: start + bytes * (2 * third + 1) / 6 });
         }
         Ok(targets)
@@ -238,17 +235,24 @@ impl<'a> Injector<'a> {
         Ok(targets)
     }
 
-    /// Chooses the same offset in the middle third of one partition's table on each node.
-    fn targets_at_the_same_keys(&mut self) -> anyhow::Result<Vec<Target>> {
-        let partition = self.rng.random_range(0..PARTITIONS);
-        let third = self.deep_table(self.fault.victim(), partition)?.data_bytes / 3;
-        let offset = self.rng.random_range(third..2 * third);
+    /// Finds one key's value in the deep tables of each node. Its offsets differ, because a node
+    /// keeps older values while a backup reads them.
+    fn targets_at_the_same_key(&mut self, workload: &Workload) -> anyhow::Result<Vec<Target>> {
+        let value = workload.choose_inner_value(&mut self.rng).context("no key has a value")?;
+        // The random end of a value is stored as it is, also in a compressed block.
+        let needle = &value.as_bytes()[value.len() - NEEDLE_BYTES..];
+        self.fault.victims().iter().map(|node| self.find_in_deep_tables(*node, needle)).collect()
+    }
 
-        let mut targets = Vec::new();
-        for &node in self.fault.victims() {
-            targets.push(Target { node, file: self.deep_table(node, partition)?, offset });
+    fn find_in_deep_tables(&self, node: usize, needle: &[u8]) -> anyhow::Result<Target> {
+        let data_dir = &self.testbed.cluster.node(node).data_dir;
+        for file in files::list(data_dir, FileKind::DeepTable)?.into_iter().rev() {
+            let contents = fs::read(&file.path)?;
+            if let Some(offset) = contents.windows(needle.len()).position(|it| it == needle) {
+                return Ok(Target { node, file, offset: u64::try_from(offset)? });
+            }
         }
-        Ok(targets)
+        bail!("no deep table in {} has the chosen value", data_dir.display())
     }
 
     fn deep_table(&self, node: usize, partition: u32) -> anyhow::Result<StoredFile> {

@@ -132,8 +132,7 @@ impl<'a> Observer<'a> {
             }
 
             self.cluster.annotate_logs("scrub")?;
-            // This scrub only has to find the damage.
-            let _ = self.testbed.kvctl(&["scrub"]).await;
+            self.testbed.start_scrub().await;
         }
         fail_on(reads.error)?;
 

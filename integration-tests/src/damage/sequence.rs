@@ -244,8 +244,7 @@ impl Scenario {
     fn allows(self, Defect { file, damage }: Defect) -> bool {
         let is_deep = file == FileKind::DeepTable;
         if self == Self::Discard {
-            // The nodes' files are not identical, so a single bit can hit different table blocks.
-            return is_deep && matches!(damage, Damage::ZeroedBlock | Damage::ReadError);
+            return is_deep && damage.is_local() && damage != Damage::None;
         }
         if self == Self::LowDisk {
             return is_deep && damage.is_local();

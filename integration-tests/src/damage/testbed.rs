@@ -27,6 +27,8 @@ pub const DISK_RESERVE_BYTES: u64 = 128 << 20;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a `kvctl` command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
+/// `kvctl scrub` itself waits longer for damaged replicas than their repair takes.
+const SCRUB_WAIT_MAX: Duration = Duration::from_secs(2);
 const DAY: Duration = Duration::from_hours(24);
 
 #[derive(Debug)]
@@ -184,12 +186,18 @@ impl Testbed {
         Ok(())
     }
 
+    /// Makes the nodes look for damage. The scrub continues after this returns, and may fail.
+    pub async fn start_scrub(&self) {
+        let _ = tokio::time::timeout(SCRUB_WAIT_MAX, self.kvctl(&["scrub"])).await;
+    }
+
     /// Returns what `kvctl status` advises.
     pub async fn next_step(&self) -> anyhow::Result<String> {
         let status = self.kvctl(&["status"]).await?;
         let (_, rest) = status.split_once("next step").context("the status has no next step")?;
         let paragraph = rest.split("\n\n").next().unwrap_or_default();
-        Ok(paragraph.split_whitespace().collect::<Vec<_>>().join(" "))
+        let words = paragraph.split_whitespace().take_while(|word| *word != "warning");
+        Ok(words.collect::<Vec<_>>().join(" "))
     }
 
     /// Waits until every replica of the running nodes has applied what is committed now.

@@ -2,8 +2,9 @@
 //!
 //! Each function ends with every volume in its place and at its usual size. It may leave nodes down.
 
+use std::time::Duration;
+
 use anyhow::{Context, ensure};
-use kvapi::NodeStage;
 use kvapi::alarms::AlarmKind;
 use rand::RngExt;
 
@@ -14,7 +15,10 @@ use super::testbed::{ALL_NODES, DISK_RESERVE_BYTES, Testbed};
 use super::volume::Volume;
 use super::workload::Workload;
 use crate::cluster::{Node, READY_DEADLINE};
-use crate::wait::wait_for;
+use crate::wait::{hold, wait_for};
+
+/// How long a starting node has no free space.
+const START_WITHOUT_SPACE: Duration = Duration::from_secs(1);
 
 /// Damages a table of a node that is below its reserve. The repair must not wait for more space.
 pub async fn damage_low_disk(
@@ -28,7 +32,7 @@ pub async fn damage_low_disk(
     shrink(testbed, victim, DISK_RESERVE_BYTES / 8 * 7).await?;
 
     testbed.cluster.node(victim).pause()?;
-    Injector::new(testbed, fault)?.damage_files()?;
+    Injector::new(testbed, fault)?.damage_files(workload)?;
     testbed.cluster.node(victim).resume()?;
 
     // A scrub fails while a damaged file is in use.
@@ -52,7 +56,7 @@ pub async fn fill_disk(
     if fault.is_killed {
         testbed.stop(&[victim], true).await?;
         testbed.start_nodes(&[victim])?;
-        testbed.cluster.wait_status(victim, "/livez", 200).await?;
+        hold(START_WITHOUT_SPACE).await;
     }
     testbed.volumes[victim].restore_size()
 }
@@ -66,7 +70,7 @@ pub async fn mount_late(testbed: &mut Testbed) -> anyhow::Result<()> {
 
     testbed.start_nodes(&ALL_NODES)?;
     for node in ALL_NODES {
-        wait_for_stage(testbed, node, NodeStage::Uninitialised).await?;
+        testbed.cluster.wait_status(node, "/livez", 200).await?;
     }
 
     testbed.note("the volumes are mounted over the running nodes".to_owned())?;
@@ -136,14 +140,6 @@ async fn shrink(testbed: &Testbed, node: usize, free_bytes: u64) -> anyhow::Resu
         let info = testbed.cluster.info(node).await.map_err(|error| format!("{error:#}"))?;
         let has_alarm = info.alarms.iter().any(|alarm| alarm.code == AlarmKind::DiskFull.code());
         if has_alarm { Ok(()) } else { Err(format!("{:?}", info.alarms)) }
-    })
-    .await
-}
-
-async fn wait_for_stage(testbed: &Testbed, node: usize, stage: NodeStage) -> anyhow::Result<()> {
-    wait_for(&format!("the stage {stage:?}"), READY_DEADLINE, async || {
-        let info = testbed.cluster.info(node).await.map_err(|error| format!("{error:#}"))?;
-        if info.stage == stage { Ok(()) } else { Err(format!("{:?}", info.stage)) }
     })
     .await
 }

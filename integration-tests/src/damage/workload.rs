@@ -14,7 +14,7 @@ use kvapi::txn::TXN_PATH;
 use rand::RngExt;
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::SmallRng;
-use rand::seq::SliceRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -88,6 +88,16 @@ impl Workload {
 
     pub fn keys(&self) -> impl Iterator<Item = &String> {
         self.oracle.keys()
+    }
+
+    /// Returns the current value of a small key that is far from both ends of its partition.
+    pub fn choose_inner_value(&self, rng: &mut SmallRng) -> Option<&str> {
+        let mut keys = self.oracle.writable_keys();
+        keys.retain(|key| key.starts_with(SMALL) && self.oracle.entry(key).value.is_some());
+
+        let third = keys.len() / 3;
+        let key = keys[third..2 * third].choose(rng)?;
+        self.oracle.entry(key).value.as_deref()
     }
 
     /// See [`Oracle::expire_pending`].
