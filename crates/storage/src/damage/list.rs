@@ -104,6 +104,13 @@ pub(crate) fn damaged_file_in(message: &str) -> Option<(FileName, &str)> {
         return None;
     }
 
+    // Another table is in the file's place. This error has the file's number instead of its path.
+    if let Some((_, rest)) = without_paths.split_once("Mismatch in unique ID on table file ") {
+        let number = rest.split('.').next()?.parse().ok()?;
+        let directory = message.rsplit_once("/MANIFEST-").map_or("", |(before, _)| before);
+        return Some((FileName::Table(number), directory));
+    }
+
     message.match_indices('/').find_map(|(at, _)| {
         let name = message[at + 1..].split([' ', ':', ',', ';', ')']).next()?;
         Some((FileName::parse(name.trim_end_matches('.'))?, &message[..at]))
