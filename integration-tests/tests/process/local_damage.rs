@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use futures_util::future::try_join_all;
 use integration_tests::cluster::{Cluster, READY_DEADLINE};
+use integration_tests::plain_http;
 use integration_tests::plans::{PLAN_DEADLINE, wait_check};
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
@@ -57,12 +59,17 @@ async fn send(wire: &mut Wire, request: &Request) -> anyhow::Result<Vec<u8>> {
 }
 
 async fn write(cluster: &Cluster, age: &str, tags: &[String]) -> anyhow::Result<()> {
-    let mut wire = Wire::new(cluster.node(0).client_address());
-    for tag in tags {
-        for number in 0..KEYS {
-            send(&mut wire, &Request::put(path(tag, number), value(age, tag, number))).await?;
+    const WRITERS: u32 = 10;
+    let write_share = async |writer: u32| {
+        let mut wire = Wire::new(cluster.node(0).client_address());
+        for tag in tags {
+            for number in (writer..KEYS).step_by(WRITERS as usize) {
+                send(&mut wire, &Request::put(path(tag, number), value(age, tag, number))).await?;
+            }
         }
-    }
+        anyhow::Ok(())
+    };
+    try_join_all((0..WRITERS).map(write_share)).await?;
     wait_check(cluster, PLAN_DEADLINE).await.map(drop)
 }
 
@@ -249,7 +256,7 @@ async fn a_backup_finishes_although_its_cut_is_damaged_on_all_replicas() -> anyh
     cluster.wait_ready().await?;
 
     let backups = cluster.directory().join("backups").display().to_string();
-    expect(&cluster, &format!("backup create {backups} --instant"), 0, "400 keys").await?;
+    expect(&cluster, &format!("backup create {backups} --instant"), 0, "records 400,").await?;
     cluster.finish()
 }
 
@@ -265,20 +272,23 @@ async fn a_cut_neither_condemns_a_repaired_replica_nor_keeps_its_damaged_file() 
     let mut instant = CutRequest::default();
     instant.instant = true;
     let cut = cluster.client().take_cut(instant).await?.id.context("no cut was taken")?;
-    let mut wire = Wire::new(cluster.node(0).client_address());
-    let read = |partition: u32| {
-        Request::get(format!("{CONTENTS_PATH}?partition={partition}")).header("kv-cut", &cut)
+    let http = plain_http::client().build()?;
+    let read = async |partition: u32| {
+        let address = cluster.node(0).client_address();
+        let url = format!("http://{address}{CONTENTS_PATH}?partition={partition}");
+        let response = http.get(url).header("kv-cut", &cut).send().await?;
+        let status = response.status().as_u16();
+        response.bytes().await.map(|_| status)
     };
-    send(&mut wire, &read(1)).await?;
+    ensure!(read(1).await? == 200, "n1 does not have the cut");
 
     find_damage(&cluster, 0, &tags[0], 100).await?;
-    wait_for("the cut to lose the partition", READY_DEADLINE, async || {
-        match wire.exchange(&read(0), READY_DEADLINE).await {
-            Exchange::Responded(reply) if reply.status == 404 => Ok(()),
-            _ => Err("the node still offers the damaged generation".to_owned()),
-        }
+    wait_for("the cut to lose the partition", READY_DEADLINE, async || match read(0).await {
+        Ok(404) => Ok(()),
+        other => Err(format!("{other:?}")),
     })
     .await?;
+    ensure!(read(1).await? == 200, "the cut has lost its readable partition too");
 
     wait_logged(&cluster, 0, "removed the damaged file").await?;
     let received = metric(&cluster, 0, "ringkv_snapshot_received_bytes_total").await?;

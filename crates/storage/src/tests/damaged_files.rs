@@ -67,7 +67,7 @@ fn store(bytes: usize) -> Fixture {
 pub(super) fn newest_file(fixture: &Fixture, family: Family, extension: &str) -> PathBuf {
     let mut files = fixture.database.live_files();
     files.retain(|file| file.family == family && file.name.to_string().ends_with(extension));
-    fixture.database.path_of(files.iter().max_by_key(|file| file.name).unwrap())
+    fixture.path_of(files.iter().max_by_key(|file| file.name).unwrap())
 }
 
 /// Damages a file of a stopped store, and starts the store.
@@ -136,7 +136,7 @@ fn assert_healed(fixture: Fixture, file: &Path, bytes: usize) {
     fixture.database.compact(Family::Data, &keys::everything(), Some(1.0));
     let (mut fixture, _) = fixture.reopen();
     fixture.put(9, b"key", record(1, b"v"));
-    assert!(fixture.database.live_files().iter().all(|it| fixture.database.path_of(it) != file));
+    assert!(fixture.database.live_files().iter().all(|it| fixture.path_of(it) != file));
     assert_current(&fixture.database, bytes);
 }
 
@@ -182,10 +182,10 @@ fn a_store_opens_without_a_data_file_and_keeps_finished_repairs_across_a_restart
         let fixture = store(SMALL);
         let file = newest_file(&fixture, Family::Data, "sst");
         let tables = fixture.database.live_files();
-        let other = fixture.database.path_of(
+        let other = fixture.path_of(
             tables
                 .iter()
-                .find(|it| it.family == Family::Data && fixture.database.path_of(it) != file)
+                .find(|it| it.family == Family::Data && fixture.path_of(it) != file)
                 .unwrap(),
         );
         let mut fixture = restart_with(fixture, || damage(&file, &other));
@@ -308,7 +308,7 @@ fn a_start_beside_a_damaged_file_keeps_the_system_rows_of_the_partition_before_i
     let range = keys::data_range(PARTITION, Generation(1));
     let files = fixture.database.live_files();
     let table = files.iter().find(|it| it.family == Family::Data && it.overlaps(&range)).unwrap();
-    let file = fixture.database.path_of(table);
+    let file = fixture.path_of(table);
     let fixture = restart_with(fixture, || fs::remove_file(file).unwrap());
 
     let row = fixture.database.get(BEFORE, generation, b"row").unwrap();

@@ -93,7 +93,7 @@ impl Store {
         let range = keys::data_range(PARTITION, Generation(1));
         let mut files = database.live_files();
         files.retain(|file| file.family == Family::Data && file.overlaps(&range));
-        database.path_of(&files[0])
+        self.fixture.path_of(&files[0])
     }
 
     fn restart_with(self, damage: impl FnOnce()) -> Self {

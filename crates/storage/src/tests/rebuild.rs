@@ -116,7 +116,7 @@ impl Replica {
         database.sync_and_mark();
         let mut files = database.live_files();
         files.retain(|it| it.family == Family::Data && it.name.to_string().ends_with(extension));
-        let file = database.path_of(files.iter().max_by_key(|file| file.bytes).unwrap());
+        let file = self.fixture.path_of(files.iter().max_by_key(|file| file.bytes).unwrap());
         Self { fixture: restart_with(self.fixture, || damage(&file)), ..self }
     }
 }

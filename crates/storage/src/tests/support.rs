@@ -21,6 +21,7 @@ use raft::eraftpb::Entry;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use tempfile::TempDir;
 
+use crate::internals::LiveFile;
 use crate::{
     Database, Identity, OpenError, PageRequest, ReadPoint, StorageError, StorageSettings,
     StoreHandle,
@@ -94,6 +95,11 @@ impl Fixture {
 
     pub fn put(&mut self, generation: u64, key: &[u8], record: Bytes) {
         self.write(vec![put(generation, key, record)]);
+    }
+
+    /// Returns a path that is valid also after the store has been closed.
+    pub fn path_of(&self, file: &LiveFile) -> PathBuf {
+        self.directory.path().join("db").join(file.name.to_string())
     }
 
     pub fn flush(&self) {
