@@ -43,11 +43,13 @@ enum Role {
     /// Only such a replica leads, and sends snapshots.
     Voter,
     OutgoingVoter,
+    /// A learner that a move will remove.
+    OldOwner,
     Learner,
 }
 
 impl Ballot<'_> {
-    /// Returns whether the replica has a say: it is a voter, or a learner that was one or was verified.
+    /// Returns whether the replica has a say: it is a voter, an old owner or a verified learner.
     fn counts(&self) -> bool {
         self.role != Role::Learner || self.origin.is_independent
     }
@@ -79,6 +81,7 @@ pub(super) fn judge(raft: &RaftGroup, pending: &PendingComparison, level: Level)
         let role = match configuration.is_voter(member.replica) {
             true if configuration.is_staying_voter(member.replica) => Role::Voter,
             true => Role::OutgoingVoter,
+            false if pending.roles.is_departing(member.replica) => Role::OldOwner,
             false => Role::Learner,
         };
         ballots.push(Ballot { member, digest, origin, role });
@@ -146,7 +149,7 @@ mod tests {
     }
 
     /// Each word is a replica's value, then `c` for a copy, `l` for a learner, `o` for an outgoing
-    /// voter and `v` for another version counter. The replicas are numbered from 1.
+    /// voter, `d` for an old owner and `v` for another version counter. The replicas are numbered from 1.
     fn judged(replicas: &str, is_complete: bool) -> Judgement {
         let words: Vec<_> = replicas.split(' ').collect();
         let version = |word: &str| u64::from(word.contains('v'));
@@ -162,6 +165,7 @@ mod tests {
                 ..DigestOrigin::default()
             };
             let role = match (word.contains('l'), word.contains('o')) {
+                _ if word.contains('d') => Role::OldOwner,
                 (true, _) => Role::Learner,
                 (false, true) => Role::OutgoingVoter,
                 (false, false) => Role::Voter,
@@ -183,6 +187,7 @@ mod tests {
             ("A A Ac B", &[4]),
             ("A A A B C", &[4, 5]),
             ("A A A Bl", &[4]),
+            ("A A A Bcd", &[4]),
             ("B A A Bcl", &[1]),
             ("A Ac B", &[]),
             ("Ac Ac B", &[]),
