@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvcore::partition::Record;
+use kvcore::configuration::Member;
+use kvcore::partition::{Record, RecordMap};
 use kvcore::rebuild::Task;
 use kvcore::{Generation, GroupId, LogIndex, SnapshotId};
 use placement::{NodeId, PartitionId};
@@ -103,7 +104,7 @@ impl World {
 
         let configuration = &summary.configuration;
         let members = configuration.members.iter().filter(|it| it.replica != summary.replica);
-        let (voters, learners): (Vec<_>, Vec<_>) =
+        let (voters, learners): (Vec<Member>, Vec<Member>) =
             members.partition(|it| configuration.is_voter(it.replica));
         let follower = self.rng.pick(&voters).and_then(|it| self.number_of(it.node));
         let old_owner = learners.iter().find(|it| self.oracle.has_voted(group, it.replica));
@@ -203,6 +204,13 @@ impl World {
             self.counters.last_right_voters_lost += 1;
         }
         true
+    }
+
+    /// Returns the rows that a wrong replica should have, or `None` if it is right.
+    pub(super) fn corrected_rows(&self, node: usize, partition: PartitionId) -> Option<RecordMap> {
+        let group = GroupId::of_partition(partition);
+        let (_, applied) = self.data_of(node, group).filter(|_| self.is_wrong(node, group))?;
+        self.oracle.state_at(group, applied).map(|(_, rows)| rows.clone())
     }
 
     fn has_right_voter(&self, group: GroupId) -> bool {

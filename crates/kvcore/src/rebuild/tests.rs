@@ -253,3 +253,40 @@ fn a_discard_that_loses_a_lock_drops_all_rows_of_transactions() {
     let Outcome::Rebuilt(rebuilt) = merge.finish() else { panic!("the range was discarded") };
     assert!(!rebuilt.state.transactions.has_rows());
 }
+
+#[test]
+fn a_discard_loses_nothing_if_its_ranges_have_become_readable() {
+    let unreadable = vec![RowRange { from: RowKey::START, to: key("m") }];
+    let mut merge = Merge::new(Task { unreadable, is_discarding: true, ..task() });
+
+    add(&mut merge, page(RowKey::END, &[("a", Some("1"))], None), Vec::new());
+    assert_eq!(merge.finish(), Outcome::Unreadable(Vec::new()));
+}
+
+#[test]
+fn a_discard_waits_for_the_promise_of_every_member_with_trusted_rows() {
+    let own = state(1, DataState::Damaged, 20);
+    let suffices = |other: ReplicaState| have_promised(&own, &[other]);
+    let promised_to = |discarder| ReplicaState {
+        discarder: Some(ReplicaId(discarder)),
+        ..state(2, DataState::Damaged, 20)
+    };
+
+    assert!(suffices(promised_to(1)));
+    assert!(!suffices(promised_to(2)) && !suffices(promised_to(3)));
+    assert!(!suffices(state(2, DataState::Damaged, 20)));
+    assert!(!suffices(state(2, DataState::Healthy, 5)));
+    assert!(suffices(state(2, DataState::Untrusted, 20)));
+    assert!(suffices(state(4, DataState::Healthy, 0)));
+}
+
+#[test]
+fn a_replica_with_a_later_discard_makes_no_promise() {
+    let intent =
+        DiscardIntent { discarder: ReplicaId(1), applied: INDEX, discards: 0, truncated: INDEX };
+    let mut other = state(2, DataState::Damaged, 15);
+    assert!(would_miss(&other, &intent));
+
+    other.state.discards = 1;
+    assert!(!would_miss(&other, &intent));
+}

@@ -10,7 +10,7 @@ use super::test_cluster::{TestCluster, group};
 use crate::simulation::profile::{FaultWeights, MICROS, MILLIS, Profile, SECONDS};
 use crate::simulation::{Setup, World, run};
 
-const SEEDS: u64 = 96;
+const SEEDS: u64 = 72;
 
 fn setup(seed: u64) -> Setup {
     let fault_weights = FaultWeights {

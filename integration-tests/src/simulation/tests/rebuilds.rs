@@ -50,7 +50,7 @@ fn every_invariant_holds_while_ranges_are_unreadable_on_every_replica() {
 fn setup_with_rewrites(seed: u64) -> Setup {
     let fault_weights = FaultWeights {
         flush: 6,
-        rewrite_rows: 5,
+        rewrite_rows: 12,
         damage_files: 4,
         kill: 1,
         power: 1,

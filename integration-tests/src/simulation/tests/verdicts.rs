@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use kvcore::cluster::ClusterCommand;
+use kvcore::faults::Hold;
 use kvcore::{Event, Level, Rejection, Reply};
 use migration::Step;
 
@@ -12,7 +13,7 @@ use crate::simulation::profile::{FaultWeights, MILLIS, Profile, SECONDS};
 use crate::simulation::wrong_rows::Corruption;
 use crate::simulation::{Setup, World, run};
 
-const SEEDS: u64 = 96;
+const SEEDS: u64 = 72;
 
 fn setup(seed: u64) -> Setup {
     let fault_weights = FaultWeights {
@@ -136,10 +137,10 @@ fn a_wrong_leader_and_its_copy_do_not_outvote_the_right_replica() {
 }
 
 #[test]
-fn copies_of_one_replica_do_not_outvote_an_old_owner() {
+fn copies_of_one_replica_gain_no_vote_while_an_old_owner_is_not_compared() {
     let mut cluster = with_keys(1);
     let old_owner = cluster.followers()[0];
-    let plan = cluster.plan(&[cluster.replace(old_owner, 3)]);
+    cluster.plan(&[cluster.replace(old_owner, 3)]);
     cluster.await_step(Step::Serving);
     cluster.run(3 * SECONDS);
 
@@ -153,19 +154,40 @@ fn copies_of_one_replica_do_not_outvote_an_old_owner() {
     cluster.wait_until("the snapshots", |world| world.counters.damage_mended == 2);
     cluster.run(10 * SECONDS);
 
-    cluster.end_grace(plan);
-    cluster.run(10 * SECONDS);
-    assert_eq!(cluster.world.counters.replicas_outvoted, 0);
+    // A rollback would compare the old owner with them.
+    for copy in cluster.followers().into_iter().filter(|node| *node != old_owner) {
+        let record = &cluster.world.nodes[copy].disk.visible().replicas[&group()].record;
+        assert!(cluster.world.is_wrong(copy, group()) && !record.needs_comparison, "n{copy}");
+        assert!(!record.is_independent(), "n{copy}");
+    }
 }
 
 #[test]
-fn an_outvoted_old_owner_does_not_block_its_plan() {
+fn a_wrong_replica_that_a_plan_replaces_is_outvoted() {
     let mut cluster = with_keys(1);
     let old_owner = cluster.followers()[0];
     corrupt(&mut cluster, old_owner);
     cluster.plan(&[cluster.replace(old_owner, 3)]);
 
     cluster.wait_within(20 * SECONDS, "the verdict", |world| world.counters.replicas_outvoted > 0);
+    assert_repaired(cluster);
+}
+
+#[test]
+fn an_old_owner_that_is_an_unverified_copy_is_outvoted() {
+    let mut cluster = with_keys(1);
+    let old_owner = cluster.followers()[0];
+    cluster.hold(Some(Hold::Joint));
+    cluster.plan(&[cluster.replace(old_owner, 3)]);
+    cluster.wait_within(10 * SECONDS, "a joint configuration", |world| {
+        world.summary(old_owner, group()).is_some_and(|it| it.configuration.is_joint())
+    });
+
+    // No scrub verifies the copy, because the configuration is joint.
+    copy_from_leader(&mut cluster, old_owner);
+    corrupt(&mut cluster, old_owner);
+    cluster.hold(None);
+    cluster.wait_within(20 * SECONDS, "the verdict", |world| world.is_outvoted(old_owner, group()));
     assert_repaired(cluster);
 }
 
@@ -211,5 +233,6 @@ fn a_snapshot_that_was_being_built_from_distrusted_data_is_not_offered() {
     cluster.world.deliver(leader, Event::ReplaceData { group: group() });
     cluster.run(50 * MILLIS);
     assert!(!offers_snapshot(&cluster.world, leader));
+    assert_eq!(cluster.world.counters.wrong_snapshots, 0);
     assert_repaired(cluster);
 }

@@ -110,6 +110,8 @@ impl World {
         let Some((_, rows)) = current.filter(|_| self.nodes[node].process.is_some()) else {
             return Ok(());
         };
+        // A cut has the rows of a replica that is wrong, and not known to be.
+        let rows = self.corrected_rows(node, partition).unwrap_or(rows);
         if self.histories.is_none() {
             self.oracle.transactions.i21_a_replica_keeps_the_cut(cut, partition, &rows)?;
         }
