@@ -72,6 +72,8 @@ struct Pins {
     oldest_reader: Option<u64>,
     has_pending_sweeps: bool,
     damaged_files: usize,
+    /// How many of those files hold back only the generations that need them.
+    shadowed_files: usize,
 }
 
 #[derive(Debug)]
@@ -329,10 +331,12 @@ impl Tally {
 impl Pins {
     fn of(database: &Database) -> Self {
         let oldest = database.property(Family::Data, "rocksdb.oldest-snapshot-sequence");
+        let fences = database.fences();
         Self {
             oldest_reader: (oldest > 0).then_some(oldest),
             has_pending_sweeps: database.has_deleted(),
-            damaged_files: database.damaged_files().len(),
+            damaged_files: fences.len(),
+            shadowed_files: fences.values().filter(|fence| fence.is_rest_shadowed).count(),
         }
     }
 }

@@ -35,7 +35,8 @@ impl HeldRows {
             } else if sequence > table.last_sequence {
                 is_tombstone
             } else {
-                sequence >= table.first_sequence || fence.is_needed_in(key, key)
+                let can_be_lifted = fence.is_rest_shadowed && !fence.is_needed_in(key, key);
+                sequence >= table.first_sequence || !can_be_lifted
             }
         };
         self.0.iter().any(holds)
