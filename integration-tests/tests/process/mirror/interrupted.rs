@@ -209,6 +209,11 @@ mod from_268dc24 {
             let reread: Vec<_> = written.difference(&skipped).collect();
             ensure!(reread.len() <= STEP, "{reread:?} of {written:?} were read again");
 
+            for partition in skipped {
+                let stray = super::key(partition, "stray");
+                clusters.to.client().delete(stray.as_bytes(), kvapi::Precondition::None).await?;
+            }
+
             // Both versions understand the token of a finished comparison.
             let cut_over =
                 super::start_mirror(first, &clusters.from, &clusters.to, &["--cut-over"])?;

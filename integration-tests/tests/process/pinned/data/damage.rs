@@ -47,8 +47,8 @@ pub(in crate::pinned) async fn check_rebuilt(release: Release) -> anyhow::Result
     let clock = Clock::build()?;
     let cluster = fixture.resume(&clock).await?;
     kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
-    eventually(&cluster, "scrub", 0, "identical").await?;
 
+    // The join may move this replica, so it is read first.
     let mut wire = Wire::new(cluster.node(REBUILT_ON).client_address());
     let request = Request::get(format!("/v1/kv64/{}?consistency=stale", key.key_b64));
     let reply = wait_for("n2 to serve the key", READY_DEADLINE, async || {
@@ -58,6 +58,9 @@ pub(in crate::pinned) async fn check_rebuilt(release: Release) -> anyhow::Result
     })
     .await?;
     key.check(&reply, Versions::Same)?;
+
+    finish_join(&cluster).await?;
+    eventually(&cluster, "scrub", 0, "identical").await?;
     cluster.finish()
 }
 
