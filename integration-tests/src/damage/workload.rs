@@ -38,7 +38,9 @@ const TRANSACTION_KEYS: usize = 3;
 
 /// How much longer than the node the client waits, so that it gets the node's partial results.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
-/// Time for all stale reads through one node.
+/// The connections read concurrently, because a round trip is slow on a busy machine.
+const STALE_READS_PER_CONNECTION: usize = 50;
+/// Time for all stale reads on one connection.
 const STALE_READS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The only client of a sequence.
@@ -198,7 +200,12 @@ impl Workload {
         nodes: &[&Node],
         keys: &BTreeSet<String>,
     ) -> Result<Option<String>, WrongValue> {
-        let readers = nodes.iter().map(|node| self.read_stale_through(node, keys));
+        let keys: Vec<&String> = keys.iter().collect();
+        let mut readers = Vec::new();
+        for node in nodes {
+            let shares = keys.chunks(STALE_READS_PER_CONNECTION);
+            readers.extend(shares.map(|share| self.read_stale_through(node, share)));
+        }
         let errors = try_join_all(readers).await?;
         Ok(errors.into_iter().flatten().next())
     }
@@ -230,7 +237,7 @@ impl Workload {
     async fn read_stale_through(
         &self,
         node: &Node,
-        keys: &BTreeSet<String>,
+        keys: &[&String],
     ) -> Result<Option<String>, WrongValue> {
         let source = format!("a stale read through {}", node.name);
         let until = Instant::now() + STALE_READS_TIMEOUT;
