@@ -1,12 +1,13 @@
 //! I25: a discard loses only the unreadable keys, and no replica continues with them.
 
 use bytes::Bytes;
-use kvcore::Level;
 use kvcore::partition::Condition;
+use kvcore::rebuild::Discard;
+use kvcore::{Event, Level};
 
 use super::rebuilds::{damage, is_healed, value, with_keys};
 use super::seeds::{run_all, seeds};
-use super::test_cluster::{TestCluster, group};
+use super::test_cluster::{PARTITION, TestCluster, group};
 use crate::simulation::profile::{FaultWeights, MICROS, MILLIS, Profile, SECONDS};
 use crate::simulation::{Setup, World, run};
 
@@ -102,6 +103,24 @@ fn a_replica_that_has_missed_a_discard_waits_for_its_snapshot_after_a_restart() 
     let waiting = promised(&cluster.world);
     assert_eq!(waiting.len(), 2);
     waiting.into_iter().for_each(|node| restart_with_readable_rows(&mut cluster, node));
+    assert_heals_with(cluster, None);
+}
+
+#[test]
+fn a_replica_that_has_promised_starts_no_discard_of_its_own() {
+    let mut cluster = about_to_discard();
+    cluster.wait_until("both promises", |world| promised(world).len() == 2);
+    let waiting = promised(&cluster.world);
+    let discarder = (0..3).find(|node| !waiting.contains(node)).expect("it has not promised");
+    cluster.world.kill(discarder, 0);
+    cluster.run(MILLIS);
+
+    let discard = Discard { partition: PARTITION, evicted: Vec::new() };
+    cluster.world.deliver(waiting[0], Event::DiscardUnreadable(discard));
+    cluster.run(20 * SECONDS);
+    assert_eq!(cluster.world.counters.discard_promises, 2);
+
+    cluster.world.discard_unreadable();
     assert_heals_with(cluster, None);
 }
 

@@ -20,6 +20,12 @@ use crate::storage::SnapshotNeed;
 impl<R> Replica<R> {
     /// Lets a rebuild discard the rows that no replica can read. A sole voter stops serving for that.
     pub fn discard_unreadable(&mut self, evicted: Vec<NodeId>, turn: &mut Turn<'_, R>) {
+        // While it has promised, this replica reports another discarder, which releases every promise
+        // that it would collect.
+        if self.raft.snapshot_need().is_some() {
+            return;
+        }
+
         if self.rebuilder.has_failed_reads {
             self.stop_serving(Damage::Unreadable, turn);
         }
