@@ -79,7 +79,7 @@ fn a_batch_of_which_only_a_part_takes_effect_is_noticed() {
 #[test]
 fn a_value_that_comes_back_after_it_has_expired_is_noticed() {
     let faults = Faults { expiry_unlogged: true, ..Faults::NONE };
-    check(11, None, faults, "I2", "Read(None)");
+    check(39, None, faults, "I2", "Read(None)");
 }
 
 #[test]
