@@ -167,6 +167,13 @@ impl Testbed {
     /// Drains the fourth node, if there is one, so that each node has every partition again.
     pub async fn drain_joined_node(&self) -> anyhow::Result<()> {
         let Some(node) = self.running().get(NODES).copied() else { return Ok(()) };
+
+        // A repair that supersedes the join stages it again.
+        if !self.cluster.status(0).await?.staged.is_empty() {
+            kvctl_ok(&self.cluster, &["plan", "apply", "--yes"]).await?;
+            wait_check(&self.cluster, self.heal_deadline).await?;
+        }
+
         kvctl_ok(&self.cluster, &["drain", &node.name, "--now", "--yes"]).await?;
         node.wait_exit(self.heal_deadline).await?;
         wait_check(&self.cluster, self.heal_deadline).await
