@@ -4,10 +4,9 @@ use std::fs;
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, find_binary};
-use integration_tests::plans::{PLAN_DEADLINE, wait_check};
 use serde_json::Value;
 
-use super::{SYNCED, contents, mirror, output_text, start_mirror, wait_equal};
+use super::{SYNCED, cluster_argument, contents, mirror, output_text, start_mirror, wait_equal};
 use crate::damaged_disks::{key, start, stop, tables_of};
 use crate::mistakes::operator::{eventually, expect, run_on};
 use crate::unreadable_ranges::{damage, filled};
@@ -97,24 +96,27 @@ async fn a_changed_key_that_is_discarded_before_its_copy_is_not_deleted() -> any
     let running = start_mirror(&find_binary("kvctl", "KVCTL")?, &from, &to, &[])?;
     running.wait_stderr(SYNCED).await?;
 
-    // The mirror takes the change, and waits for the destination before it reads the key.
+    // The mirror waits for the destination with the first change, so the second stays pending.
     to.nodes().iter().try_for_each(|node| node.pause())?;
-    expect(&from, &format!("put {} changed", key("b", 0)), 0, "").await?;
-    wait_check(&from, PLAN_DEADLINE).await?;
+    for prefix in ["a", "b"] {
+        expect(&from, &format!("put {} changed", key(prefix, 0)), 0, "").await?;
+    }
+    expect(&from, "compact", 0, "").await?;
 
     for node in 0..3 {
         stop(&from, node).await?;
     }
+    to.nodes().iter().try_for_each(|node| node.resume())?;
+    running.wait_stderr(&format!("waiting for {}", cluster_argument(&from))).await?;
+
     for node in 0..3 {
-        let newest = tables_of(&from, node, "data")?.pop().context("no table file")?;
-        fs::remove_file(newest)?;
+        tables_of(&from, node, "data")?.iter().try_for_each(fs::remove_file)?;
         from.node(node).start()?;
     }
     discard(&from).await?;
 
-    to.nodes().iter().try_for_each(|node| node.resume())?;
     running.wait_stderr(STOPPED).await?;
-    println!("{}", running.stderr());
+    ensure!(!running.stderr().contains("fell behind"), "the watch has ended first");
     ensure!(contents(&to).await?.len() == KEYS + 1, "the destination has lost keys");
     from.finish()?;
     to.finish()
