@@ -4,9 +4,9 @@
 fn main() {
     const SOURCES: [&str; 11] = [
         "src/blob_tags.cc",
-        "src/compaction/inspect.cc",
         "src/compaction/rate.cc",
         "src/compaction/tombstones.cc",
+        "src/inspect.cc",
         "src/internals.cc",
         "src/log/tables.cc",
         "src/memtable.cc",

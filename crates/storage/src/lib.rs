@@ -32,6 +32,7 @@ mod fatal;
 mod guard;
 mod held_paths;
 mod identity;
+mod inspect;
 mod internals;
 pub mod keys;
 mod latency;

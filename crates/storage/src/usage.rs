@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::breakdown::{Amount, Breakdown};
 use self::walk::Walk;
-use crate::compaction::inspect::{DeletedRanges, visit_versions};
+use crate::inspect::{DeletedRanges, visit_versions};
 use crate::keys::{Family, KeyRange};
 use crate::page::key_range;
 use crate::{CountedReplica, Database, disk_full};

@@ -12,8 +12,8 @@ use rocksdb::ReadOptions;
 use super::scale;
 use super::sketch::KeySketch;
 use super::tally::{Tallier, Tally};
-use crate::compaction::inspect::{DeletedRanges, KeyVersion, visit_versions};
 use crate::database::Database;
+use crate::inspect::{DeletedRanges, KeyVersion, visit_versions};
 use crate::keys::{DATA_PREFIX_BYTES, Family, KeyRange};
 
 /// The table bytes of a run. RocksDB knows them only to a block.

@@ -5,10 +5,11 @@ use std::io;
 
 use rocksdb::BottommostLevelCompaction;
 
+use super::Obstacle;
 use super::conditions::Space;
-use super::{Obstacle, inspect};
 use crate::blobs::{self, BlobBytes, BlobFile};
 use crate::database::Database;
+use crate::inspect;
 use crate::internals::{FileName, LiveFile};
 use crate::keys::{self, Family};
 

@@ -20,9 +20,10 @@ use super::deletions::{
 };
 use super::fenced::{Fenced, FencedCollector};
 use super::survey::Survey;
-use super::{Obstacle, SLICE_BYTES_MIN, inspect, slice_bytes};
+use super::{Obstacle, SLICE_BYTES_MIN, slice_bytes};
 use crate::database::Database;
 use crate::guard::DiskGuard;
+use crate::inspect;
 use crate::keys::{self, Family, KeyRange};
 use crate::options::{BASE_LEVEL_BYTES, COMPACTION_BYTES_MAX};
 use crate::stats::FLUSH_BYTES_MIN;

@@ -12,7 +12,6 @@ mod compactor;
 mod conditions;
 mod deletions;
 mod fenced;
-pub(crate) mod inspect;
 mod log;
 mod rate;
 mod survey;

@@ -14,9 +14,9 @@ use placement::PartitionId;
 
 use super::conditions::{Load, Space};
 use super::fenced::HeldRows;
-use super::inspect::{self, DeletedRanges, KeyVersion};
 use super::{LEVELS, slice_bytes};
 use crate::database::Database;
+use crate::inspect::{self, DeletedRanges, KeyVersion};
 use crate::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
 
 /// Minimum garbage for compacting a slice. The second limit applies while clients write and the

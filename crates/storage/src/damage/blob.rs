@@ -5,8 +5,8 @@ use std::fs::File;
 
 use super::{GenerationId, unless_damaged};
 use crate::blobs;
-use crate::compaction::inspect::{self, DeletedRanges, KeyVersion};
 use crate::database::Database;
+use crate::inspect::{self, DeletedRanges, KeyVersion};
 use crate::internals::{EngineError, LiveFile};
 use crate::keys::{self, KeyRange};
 

@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use placement::PartitionId;
 
 use crate::database::Database;
+use crate::held_paths::with_real_paths;
 use crate::internals::FileName;
 use crate::keys::Family;
 use crate::read_point::Mark;
@@ -199,6 +200,7 @@ impl Database {
     }
 
     pub(crate) fn report_finding(&self, finding: String) {
+        let finding = with_real_paths(&finding);
         let mut findings = self.inner.damage.findings.lock();
         if findings.len() < FINDINGS_MAX && !findings.contains(&finding) {
             findings.push(finding);

@@ -20,7 +20,7 @@ use super::flushed::Flushed;
 use super::scan::{Event, Hole};
 use super::{Replicas, family_of, scan_range};
 use crate::codec;
-use crate::compaction::inspect::{self, DeletedRanges};
+use crate::inspect::{self, DeletedRanges};
 use crate::keys::{self, Family, KeyRange, MetaKey};
 
 /// `tag | log key | whether it is after the cut (1) | sequence number (8)`: an entry.

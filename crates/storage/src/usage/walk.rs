@@ -12,7 +12,7 @@ use rocksdb::ReadOptions;
 
 use super::{Amount, Breakdown, ReplicaAt, UsageQuery, range_of};
 use crate::Database;
-use crate::compaction::inspect::{DeletedRanges, KeyVersion, visit_versions};
+use crate::inspect::{DeletedRanges, KeyVersion, visit_versions};
 use crate::keys::{DATA_PREFIX_BYTES, Family, KeyRange};
 
 /// The uncompressed size of a run. RocksDB knows table bytes only to a block.

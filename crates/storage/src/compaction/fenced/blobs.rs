@@ -7,9 +7,10 @@ use super::layout::{LAST_LEVEL, Layout};
 use super::{Fenced, LEVEL0_FILES_MAX};
 use crate::blobs::BlobBytes;
 use crate::compaction::conditions::Space;
-use crate::compaction::{Obstacle, blob_gc, inspect};
+use crate::compaction::{Obstacle, blob_gc};
 use crate::damage::Fence;
 use crate::database::Database;
+use crate::inspect;
 use crate::internals::{EngineError, FileName, LiveFile};
 use crate::keys::{self, Family};
 

@@ -1,8 +1,8 @@
 //! Tells the survey which garbage no compaction can reclaim while a table file is damaged.
 
-use crate::compaction::inspect::KeyVersion;
 use crate::damage::Fence;
 use crate::database::Database;
+use crate::inspect::KeyVersion;
 use crate::internals::{FileName, LiveFile};
 use crate::keys::Family;
 
