@@ -91,7 +91,7 @@ pub(super) struct WorkerContext {
     pub corrupt_digest: bool,
     pub stopping: Arc<AtomicBool>,
     pub digests: WantedDigests,
-    /// Deduplicates the log lines of failed snapshot builds.
+    /// Deduplicates the log lines of failed snapshot builds and log reads.
     pub build_failures: LogOnce<()>,
 }
 
@@ -290,7 +290,7 @@ impl WorkerContext {
             Job::FetchEntries { group, low, high, bytes_max } => {
                 let fetched = self.database.fetch_entries(group, low, high, bytes_max);
                 let entries = fetched.unwrap_or_else(|error| {
-                    self.log_unreadable(group, low, &chain(&error));
+                    self.log_unreadable(group, low, &error);
                     Vec::new()
                 });
                 self.core.deliver_blocking(Event::EntriesFetched { group, low, entries });
@@ -322,10 +322,19 @@ impl WorkerContext {
     }
 
     /// Has the entry that a follower needs truncated, so that the follower receives a snapshot.
-    fn log_unreadable(&self, group: GroupId, through: LogIndex, reason: &str) {
+    fn log_unreadable(&self, group: GroupId, through: LogIndex, error: &storage::StorageError) {
         let partition = group.label();
+        let reason = chain(error);
+        if error.is_inconclusive() {
+            // The follower's next heartbeat response repeats the read.
+            if self.build_failures.failed((), &reason) {
+                tracing::warn!(%partition, "cannot read log entries for another node: {reason}");
+            }
+            return;
+        }
+
         tracing::warn!(%partition, "sending a snapshot instead of unreadable log entries: {reason}");
-        self.database.record_damage(reason);
+        self.database.record_damage(&reason);
         self.core.deliver_blocking(Event::LogUnreadable { group, through, reply: None });
     }
 
