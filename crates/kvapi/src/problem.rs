@@ -160,7 +160,7 @@ problem_codes! {
     Internal = "internal",
     /// The feature needs a newer version, or an upgrade that is not finished.
     NotImplemented = "not-implemented",
-    /// The partition or the membership service has no leader with a quorum.
+    /// The partition or the membership service has no leader with a quorum, or the key's replicas differ.
     NoLeader = "no-leader",
     /// A node needed for the request does not respond.
     NodeUnreachable = "node-unreachable",

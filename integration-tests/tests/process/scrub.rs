@@ -171,6 +171,7 @@ async fn an_outvoted_leader_never_serves_again_and_its_rows_are_saved() -> anyho
 
     // The rebuilt replica has been verified, so it counts in the next majority.
     fs::remove_file(path)?;
+    eventually(&cluster, "scrub", 0, "identical").await?;
     corrupt(&cluster, (victim + 1) % 3, None).await?;
     eventually(&cluster, "scrub", 1, "(outvoted)").await?;
     let check = eventually(&cluster, "check", 0, "").await?;

@@ -24,7 +24,7 @@ async fn check_rejected(cluster: &Cluster) -> anyhow::Result<()> {
         format!("get {KEY} --consistency stale"),
         format!("put {KEY} new"),
         "scan".to_owned(),
-        format!("backup create {backups}"),
+        format!("backup create {backups} --read-timeout 1s"),
     ] {
         let running: Vec<_> = cluster.nodes().iter().filter(|node| node.is_started()).collect();
         let command = format!("--timeout 1s {command}");
@@ -55,7 +55,7 @@ async fn keys_with_three_different_values_are_rejected_until_an_operator_chooses
     expect(&cluster, "put other changed", 0, "").await?;
     expect(&cluster, "get other", 0, "changed").await?;
     let backups = cluster.directory().join("stale").display().to_string();
-    expect(&cluster, &format!("--timeout 1s backup create {backups} --stale"), 0, "").await?;
+    expect(&cluster, &format!("backup create {backups} --stale --read-timeout 1s"), 0, "").await?;
 
     eventually(&cluster, "scrub --repair n1 --repair n2 --yes", 0, "1 partition repaired").await?;
     eventually(&cluster, &format!("get {KEY}"), 0, "right").await?;
@@ -67,26 +67,26 @@ async fn keys_with_three_different_values_are_rejected_until_an_operator_chooses
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_replica_and_its_copy_do_not_outvote_the_right_one() -> anyhow::Result<()> {
     let cluster = with_key().await?;
-    corrupt(&cluster, 0, Some("wrong")).await?;
-    wait_stale_read(&cluster, 1, 200).await?;
+    let source = cluster.leader_of(0, KEY.as_bytes()).await?;
+    let copy = (source + 1) % 3;
+    wait_stale_read(&cluster, copy, 200).await?;
+    stop(&cluster, copy).await?;
+    cluster.restart(copy).await?;
+    corrupt(&cluster, source, Some("wrong")).await?;
+    eventually(&cluster, &format!("get {KEY}"), 0, "wrong").await?;
 
-    // While n3 is down, a bad block on n2 is repaired with a snapshot of n1.
-    stop(&cluster, 2).await?;
-    stop(&cluster, 1).await?;
-    cluster.restart(1).await?;
-    stop(&cluster, 1).await?;
-    flip(&table_of(&cluster, 1, "data")?, 1)?;
-    cluster.node(1).start()?;
-    wait_stale_read(&cluster, 1, 200).await?;
-    wait_logged(&cluster, 1, "restored the data from another replica").await?;
-
-    cluster.restart(2).await?;
+    // The leader's snapshot repairs a bad block, and a comparison follows.
+    stop(&cluster, copy).await?;
+    flip(&table_of(&cluster, copy, "data")?, 1)?;
+    cluster.node(copy).start()?;
+    wait_logged(&cluster, copy, "restored the data from another replica").await?;
     eventually(&cluster, "status", 0, "whose replicas differ").await?;
     let found = expect(&cluster, "scrub", 1, "kvctl scrub --repair NODE").await?;
     ensure!(!found.contains("outvoted"), "{found}");
     check_rejected(&cluster).await?;
 
-    eventually(&cluster, "scrub --repair n1 --repair n2 --yes", 0, "1 partition repaired").await?;
+    let repair = format!("scrub --repair n{} --repair n{} --yes", source + 1, copy + 1);
+    eventually(&cluster, &repair, 0, "1 partition repaired").await?;
     eventually(&cluster, &format!("get {KEY}"), 0, "right").await?;
     cluster.finish()
 }
