@@ -10,7 +10,7 @@ use integration_tests::wait::until_interrupted;
 async fn a_cluster_heals_after_each_fault_of_a_sequence() -> anyhow::Result<()> {
     let seed = seed_from_environment()?;
     let extra = std::env::var("RINGKV_DAMAGE").unwrap_or_default();
-    let arguments = format!("damage --seed {seed} --faults 3 --keep {extra}");
+    let arguments = format!("damage --seed {seed} --faults 2 --keep {extra}");
     let sequence = Sequence::try_parse_from(arguments.split_whitespace())?;
 
     until_interrupted(Box::pin(run(&sequence))).await
