@@ -20,6 +20,11 @@ use crate::storage::SnapshotNeed;
 impl<R> Replica<R> {
     /// Lets a rebuild discard the rows that no replica can read. A sole voter stops serving for that.
     pub fn discard_unreadable(&mut self, evicted: Vec<NodeId>, turn: &mut Turn<'_, R>) {
+        if let Some(SnapshotNeed::Discard(discarder)) = self.raft.snapshot_need()
+            && self.raft.node_of(discarder).is_some_and(|node| evicted.contains(&node))
+        {
+            self.raft.set_snapshot_need(None, turn);
+        }
         // While it has promised, this replica reports another discarder, which releases every promise
         // that it would collect.
         if self.raft.snapshot_need().is_some() {
