@@ -37,6 +37,17 @@ class TrashFileSystem : public FileSystemWrapper {
     return FileSystemWrapper::ReopenWritableFile(path, options, file, debug);
   }
 
+  // When a compaction closes a blob file, RocksDB 11.8 reports the path of the last table file instead. If that file
+  // was empty, it is deleted by then, and an error would stop the store. The size is used only for statistics.
+  IOStatus GetFileSize(const std::string& path, const IOOptions& options, uint64_t* bytes,
+                       IODebugContext* debug) override {
+    IOStatus status = FileSystemWrapper::GetFileSize(path, options, bytes, debug);
+    if (!status.IsPathNotFound() || !path.ends_with(".sst")) return status;
+
+    *bytes = 0;
+    return IOStatus::OK();
+  }
+
  private:
   // Only the deleting thread reopens files.
   std::string synced_;

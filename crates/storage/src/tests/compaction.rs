@@ -12,6 +12,7 @@ use rocksdb::perf::PerfMetric;
 
 use super::space::wait_until_small;
 use super::support::*;
+use crate::keys::Family;
 use crate::{Compactor, DiskGuard};
 
 const MIB: u64 = 1 << 20;
@@ -107,6 +108,33 @@ fn large_values_go_to_blob_files_from_level_7_on_and_count_as_data() {
     store.idle();
     assert_eq!(store.fixture.database.bytes_on_disk(PARTITION, Generation(1)) / MIB, 40);
     assert!((0..LARGE).all(|number| store.has(1, number)));
+}
+
+#[test]
+fn a_compaction_that_writes_a_blob_file_may_end_with_a_deleted_generation() {
+    let mut store = CompactedStore::at(Level::OVERLAPPING_PLAN_RECOVERY);
+    let database = store.fixture.database.clone();
+    let merge_level0 = |level| {
+        database.flush(&[Family::Data]);
+        let files = database.live_files().into_iter();
+        let level0 = files.filter(|it| it.family == Family::Data && it.level == 0);
+        let numbers: Vec<_> = level0.map(|it| it.name.number()).collect();
+        database.merge_tables(Family::Data, &numbers, level).unwrap();
+    };
+    // Above the last level, a range deletion starts a table file even if it is then dropped.
+    store.fixture.put(1, &0_u32.to_be_bytes(), record(1, b"old"));
+    merge_level0(6);
+    store.fixture.put(1, &0_u32.to_be_bytes(), large(0));
+    store.fixture.flush();
+    store.raise(Level::BLOB_FILES);
+
+    store.fixture.put(2, b"key", record(1, b"value"));
+    database.delete_generation(PARTITION, Generation(2)).unwrap();
+    merge_level0(5);
+
+    store.fixture.put(1, b"later", record(2, b"value"));
+    assert_eq!(store.blob_files().len(), 1);
+    assert!(store.has(1, 0));
 }
 
 #[test]
