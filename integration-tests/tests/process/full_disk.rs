@@ -18,6 +18,7 @@ use integration_tests::plans::{
 };
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
+use kvapi::alarms::AlarmKind;
 use kvapi::plans::{MoveStage, PlanRecord};
 use tempfile::{TempDir, tempdir};
 use test_faults::mount::Mount;
@@ -184,6 +185,8 @@ async fn a_member_without_a_reserve_fills_its_disk_and_resumes_when_space_is_fre
             text.contains("no free space at all"),
             "the disk never filled up, so the test proves nothing"
         );
+        let alarms = cluster.info(2).await.context("a full node still reports")?.alarms;
+        ensure!(alarms.iter().any(|it| it.code == AlarmKind::DiskFull.code()), "{alarms:?}");
         fs::remove_file(filler)?;
         let freed = Instant::now();
         wait_caught_up(&cluster).await?;

@@ -117,15 +117,17 @@ impl Reporter {
     /// Builds this node's current report.
     pub async fn own(&self) -> NodeReport {
         let core = &self.parts.core;
-        let (mut summaries, stats) = tokio::join!(core.summaries(), core.stats());
+        let answers = self.ask_core().await;
+        let is_out_of_space = answers.is_none();
+        let (mut summaries, stats) = answers.unwrap_or_default();
         if summaries.is_empty() {
             // The core is too busy to respond.
             summaries = self.summaries().to_vec();
         }
         // A blocked thread cannot step down.
         let groups = self.parts.groups.load_full();
-        let blocked =
-            summaries.iter_mut().filter(|it| groups.get(it.group).is_some_and(|it| it.is_blocked));
+        let is_blocked = |group| groups.get(group).is_some_and(|it| it.is_blocked);
+        let blocked = summaries.iter_mut().filter(|it| is_out_of_space || is_blocked(it.group));
         for summary in blocked.filter(|it| it.role == Role::Leader) {
             (summary.role, summary.leader) = (Role::Follower, None);
         }
@@ -149,6 +151,19 @@ impl Reporter {
         };
         while timeout(SICK_DISK_WAIT, &mut measured).await.is_err() && !is_sick() {}
         self.build_report(&summaries, stats)
+    }
+
+    /// Returns `None` if the core is waiting for free space, which can take any time.
+    async fn ask_core(&self) -> Option<(Vec<GroupSummary>, NodeStats)> {
+        let ReporterParts { core, database, .. } = &self.parts;
+        let mut answers = pin!(async { tokio::join!(core.summaries(), core.stats()) });
+        loop {
+            match timeout(SICK_DISK_WAIT, &mut answers).await {
+                Ok(answers) => return Some(answers),
+                Err(_) if database.is_waiting_for_space() => return None,
+                Err(_) => {}
+            }
+        }
     }
 
     /// Counts the replicas' keys and bytes in the background, so that plans find them measured.
@@ -379,6 +394,9 @@ impl Reporter {
         let reserve = migration::readable_bytes(self.parts.disk.reserve());
 
         match self.parts.disk.free_space() {
+            _ if self.parts.database.is_waiting_for_space() => {
+                Some("the disk has no free space at all: the node waits for space".to_owned())
+            }
             FreeSpace::Enough => None,
             FreeSpace::Low => Some(format!(
                 "free space is below the reserve of {reserve}: leaderships move to nodes with free space"
