@@ -115,7 +115,9 @@ async fn run_fault(
         Scenario::MissingVolume => volume_faults::start_without_volume(testbed, fault).await?,
     }
 
-    let supervisor = Supervisor::new(testbed);
+    let mut supervisor = Supervisor::new(testbed);
+    supervisor.may_lose_last_writes =
+        fault.is_killed && fault.defect.is_some_and(|defect| defect.file == FileKind::Wal);
     Box::pin(Observer::new(testbed, &supervisor, workload).heal(fault)).await?;
     testbed.drain_joined_node().await
 }

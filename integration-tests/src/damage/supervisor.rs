@@ -20,6 +20,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct Supervisor<'a> {
     testbed: &'a Testbed,
     state: Mutex<State>,
+    /// Whether a WAL may be damaged beyond its `SYNCED` mark. That looks like a power failure until
+    /// a leader misses an entry, and then the node asks for an empty data directory.
+    pub may_lose_last_writes: bool,
 }
 
 #[derive(Debug, Default)]
@@ -32,7 +35,7 @@ struct State {
 
 impl<'a> Supervisor<'a> {
     pub fn new(testbed: &'a Testbed) -> Self {
-        Self { testbed, state: Mutex::default() }
+        Self { testbed, state: Mutex::default(), may_lose_last_writes: false }
     }
 
     /// Restarts nodes while `work` runs.
@@ -92,6 +95,14 @@ impl<'a> Supervisor<'a> {
         let mut state = self.state.lock();
         let restarts = state.exits.iter().filter(|name| **name == node.name).count();
         state.exits.push(node.name.clone());
+
+        if self.may_lose_last_writes
+            && launcher::log_tail(&node.log_path, 2).contains("or to have lost writes")
+        {
+            self.testbed.note(format!("{} gets an empty directory, as it asks", node.name))?;
+            node.wipe()?;
+            return node.start();
+        }
 
         // A signal, such as SIGABRT, is a bug.
         let may_restart = status.code().is_some_and(|code| !FINAL_EXIT_CODES.contains(&code));
