@@ -180,6 +180,10 @@ impl Deref for DataDirectory {
 fn create_durably(path: &Path) -> io::Result<()> {
     let is_missing = |it: &&Path| !it.as_os_str().is_empty() && !it.exists();
     let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
+    if let Some(link) = missing.iter().find(|it| it.is_symlink()) {
+        let cause = format!("the target of the link {} does not exist", link.display());
+        return Err(io::Error::new(io::ErrorKind::NotFound, cause));
+    }
     fs::create_dir_all(path)?;
     missing.iter().try_for_each(|created| sync_directory(&created.join("..")))
 }

@@ -71,3 +71,14 @@ fn messages_name_the_configured_path_and_its_words_mean_nothing() {
     assert_eq!(fs::read_to_string(away.join("DAMAGED")).unwrap(), "000007.sst\n");
     assert!(!path.join("DAMAGED").exists());
 }
+
+#[test]
+fn a_link_to_a_missing_directory_is_named() {
+    let home = tempfile::tempdir().unwrap();
+    let link = home.path().join("link");
+    symlink(home.path().join("missing"), &link).unwrap();
+
+    let error = DataDirectory::open(&link.join("data")).unwrap_err();
+    let text = crate::error::chain(&error);
+    assert!(text.contains("the target of the link"), "{text}");
+}
