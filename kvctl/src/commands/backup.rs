@@ -188,7 +188,8 @@ pub fn warn_of_gaps(name: &str, manifest: &Manifest) {
     if let stale @ 1.. = manifest.stale_partitions().len() {
         let partitions = count(stale as u64, "partition");
         output::note(&format!(
-            "warning: backup {name} is stale: {partitions} had no leader, so recent writes may be missing"
+            "warning: backup {name} is stale: {partitions} had no leader or differing replicas, so values may be \
+             outdated or wrong"
         ));
     }
     if manifest.may_split_transactions {
