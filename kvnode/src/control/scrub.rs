@@ -150,6 +150,7 @@ fn replicas_to_replace(
     let malformed = |reason| Err(CommandRejection::Malformed { reason }.into());
 
     let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
+    let mut undecided = None;
     for (partition, Difference { matching, range, .. }) in differences(reports) {
         // Replicas that were set aside serve nothing, so they cannot replace the leader's side.
         if range == SET_ASIDE {
@@ -176,6 +177,15 @@ fn replicas_to_replace(
                 "no intact, running replica of partition {partition} would be left"
             ));
         }
+
+        // Any of the other replicas may send the snapshot, so they must agree.
+        let is_kept = |node: &NodeId| !wrong.contains(node) && is_source(node);
+        let versions = matching.iter().filter(|alike| alike.iter().any(is_kept)).count();
+        if versions > 1 && !holders.is_disjoint(wrong) {
+            let others = holders.iter().filter(|node| is_kept(node));
+            undecided = Some((partition, all_of(others.map(|node| name_of(view, *node)))));
+            continue;
+        }
         for node in holders.intersection(wrong) {
             wanted.entry(*node).or_default().push(partition);
         }
@@ -195,6 +205,11 @@ fn replicas_to_replace(
         return malformed(format!("{} did not respond. {RETRY_ADVICE}", name_of(view, *silent)));
     }
     if wanted.is_empty() {
+        if let Some((partition, others)) = undecided {
+            return malformed(format!(
+                "the replicas of partition {partition} on {others} differ too: name every faulty node"
+            ));
+        }
         let names = all_of(wrong.iter().map(|node| name_of(view, *node)));
         return malformed(format!("no divergent replica is known on {names}. {RETRY_ADVICE}"));
     }

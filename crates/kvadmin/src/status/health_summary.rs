@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
 use kvapi::alarms::AlarmKind;
+use kvcore::Level;
 use kvcore::report::{OTHER_NODE, RELEASE_TOO_OLD, RaftRole, Reports};
 use placement::{Availability, NodeId, NodeState, Zone};
 
@@ -55,10 +56,16 @@ pub fn availability(
     }
 }
 
-/// Adds the partitions that reject requests for some keys, because their replicas differ.
-pub fn add_disputes(availability: &mut AvailabilityStatus, reports: &Reports) {
+/// Adds the partitions whose replicas differ. From [`Level::VERDICTS`], they reject requests for some keys.
+pub fn add_disputes(availability: &mut AvailabilityStatus, reports: &Reports, level: Level) {
     let replicas = reports.values().flat_map(|report| &report.replicas);
     let leaders = replicas.filter(|replica| replica.raft.role == RaftRole::Leader);
+    let differing = leaders.clone().filter(|leader| leader.raft.difference.is_some()).count();
+    if level < Level::VERDICTS && differing > 0 {
+        let partitions = count(u32::try_from(differing).unwrap_or(u32::MAX), "partition");
+        availability.at_risk = format!("reads of {partitions}, whose replicas differ");
+    }
+
     let disputed = leaders.filter(|leader| leader.raft.has_disputed_keys).count();
     if disputed == 0 {
         return;

@@ -189,7 +189,7 @@ pub fn status(
     let cluster_group = survey.cluster_group();
 
     let mut availability = health_summary::availability(view, &nodes, &partitions, &cluster_group);
-    health_summary::add_disputes(&mut availability, reports);
+    health_summary::add_disputes(&mut availability, reports, view.state.level);
     if partitions.without_leader > partitions.electing {
         let stuck = survey.without_majority().into_iter();
         availability.without_majority = stuck.filter_map(|(group, _)| group.partition()).collect();

@@ -48,6 +48,8 @@ pub(crate) struct RaftGroup {
     /// Until when each other replica counts as alive. raft-rs's `recent_active` is unsuitable,
     /// because every quorum check resets it until the next response.
     alive_until: BTreeMap<ReplicaId, Time>,
+    /// The index of the last snapshot that this replica has sent to repair each follower.
+    pub(super) repairs_sent: BTreeMap<ReplicaId, LogIndex>,
 }
 
 /// The node-wide inputs for starting a replica.
@@ -149,6 +151,7 @@ impl RaftGroup {
             health,
             senders: BTreeMap::new(),
             alive_until: BTreeMap::new(),
+            repairs_sent: BTreeMap::new(),
         }
     }
 

@@ -1,8 +1,11 @@
 //! Replicas differ, and no majority of independent replicas shows which is right.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::plans::wait_check;
+use integration_tests::wait::hold;
 
 use super::{DEADLINE, KEY, corrupt, saved_rows, wait_stale_read};
 use crate::damaged_disks::{flip, stop, table_of, wait_logged};
@@ -85,8 +88,70 @@ async fn a_wrong_replica_and_its_copy_do_not_outvote_the_right_one() -> anyhow::
     ensure!(!found.contains("outvoted"), "{found}");
     check_rejected(&cluster).await?;
 
+    let incomplete = format!("scrub --repair n{} --yes", source + 1);
+    eventually(&cluster, &incomplete, 2, "name every faulty node").await?;
     let repair = format!("scrub --repair n{} --repair n{} --yes", source + 1, copy + 1);
     eventually(&cluster, &repair, 0, "1 partition repaired").await?;
     eventually(&cluster, &format!("get {KEY}"), 0, "right").await?;
     cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_copy_of_a_wrong_replica_does_not_overwrite_a_node_that_was_down() -> anyhow::Result<()>
+{
+    let cluster = with_key().await?;
+    let primary = cluster.locate(0, KEY.as_bytes()).await?.owners.remove(0).name;
+    let copy = (0..3).find(|node| cluster.node(*node).name == primary.to_string()).unwrap();
+    let (source, absent) = ((copy + 1) % 3, (copy + 2) % 3);
+    for node in [copy, absent] {
+        wait_stale_read(&cluster, node, 200).await?;
+        stop(&cluster, node).await?;
+        cluster.restart(node).await?;
+    }
+    stop(&cluster, absent).await?;
+    corrupt(&cluster, source, Some("wrong")).await?;
+
+    stop(&cluster, copy).await?;
+    flip(&table_of(&cluster, copy, "data")?, 1)?;
+    cluster.node(copy).start()?;
+    wait_logged(&cluster, copy, "restored the data from another replica").await?;
+    // An intact primary gets its leadership back within this time.
+    hold(Duration::from_secs(3)).await;
+
+    cluster.restart(absent).await?;
+    eventually(&cluster, "status", 0, "whose replicas differ").await?;
+    let repair = format!("scrub --repair n{} --repair n{} --yes", source + 1, copy + 1);
+    eventually(&cluster, &repair, 0, "1 partition repaired").await?;
+    eventually(&cluster, &format!("get {KEY}"), 0, "right").await?;
+    cluster.finish()
+}
+
+mod from_268dc24 {
+    use integration_tests::cluster::{find_binary, released_binary};
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_known_difference_is_judged_when_the_upgrade_finishes() -> anyhow::Result<()> {
+        let binary = Some(released_binary("kvnode", "268dc24")?);
+        let options = ClusterOptions { binary, partitions: 1, ..ClusterOptions::default() };
+        let cluster = Cluster::start(options).await?;
+        expect(&cluster, &format!("put {KEY} right"), 0, "").await?;
+        for node in 0..3 {
+            stop(&cluster, node).await?;
+            cluster.node(node).set_binary(&find_binary("kvnode", "KVNODE")?);
+            cluster.restart(node).await?;
+        }
+        corrupt(&cluster, 0, Some("wrong")).await?;
+        // A change of leader would repeat the comparison too.
+        hold(Duration::from_secs(3)).await;
+        eventually(&cluster, "scrub", 1, "kvctl scrub --repair NODE").await?;
+        eventually(&cluster, "status", 0, "reads of 1 partition, whose replicas differ").await?;
+
+        eventually(&cluster, "upgrade finish --yes", 0, "").await?;
+        eventually(&cluster, "status", 0, "rows-saved").await?;
+        ensure!(saved_rows(&cluster, 0)?.iter().any(|(_, text)| text.contains("wrong")));
+        expect(&cluster, &format!("get {KEY}"), 0, "right").await?;
+        cluster.finish()
+    }
 }

@@ -59,6 +59,8 @@ pub(crate) struct Verifier {
     scrubbed_ms: u64,
     /// The difference that this leader last found, and when to compare again.
     difference: Option<(Difference, Time)>,
+    /// Whether the feature level allowed a verdict when that difference was found.
+    is_binding: bool,
     /// The difference in the last verdict that this replica has applied.
     logged: Option<Difference>,
     /// Present while a verdict of this replica against some replica is not in the log. It has the keys

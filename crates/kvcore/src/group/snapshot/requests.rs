@@ -47,7 +47,20 @@ impl RaftGroup {
         let index = offer.get_snapshot().get_metadata().index;
         if let Some(progress) = self.raw.raft.mut_prs().get_mut(offer.to) {
             progress.matched = progress.matched.min(index.saturating_sub(1));
+            if progress.pending_request_snapshot != INVALID_INDEX {
+                self.repairs_sent.insert(ReplicaId(offer.to), LogIndex(index));
+            }
         }
+    }
+
+    /// Returns whether a repaired follower lacks entries that this leader keeps for another voter. As
+    /// the leader, it would overwrite that voter with its copy before the two have been compared.
+    pub fn would_overwrite_a_voter(&self, follower: ReplicaId) -> bool {
+        let Some(log_start) = self.repairs_sent.get(&follower) else { return false };
+        self.configuration().voters.iter().any(|voter| {
+            let progress = self.raw.raft.prs().get(voter.get());
+            progress.is_some_and(|it| it.matched < log_start.get()) && !self.is_cut_off(*voter)
+        })
     }
 
     /// Ends a follower's request for a snapshot once it acknowledges the requested index. raft-rs

@@ -112,6 +112,7 @@ impl<R> Host<R> {
             && replica.leadership.has_led_long_enough(turn.now, turn.settings)
             && replica.raft.configuration().is_staying_voter(primary.replica)
             && can_take_over(replica, primary.replica, turn)
+            && !replica.raft.would_overwrite_a_voter(primary.replica)
             && self.peer_fitness(primary.node, turn.now) == Some(Fitness::Fit)
             && !(self.peers.has_stalled(primary.node, turn.now)
                 && self.peers.has_stalled(self.node, turn.now));

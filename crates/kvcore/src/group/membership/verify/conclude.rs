@@ -104,8 +104,8 @@ impl Verifier {
         let alarm = Alarm::ReplicasDiffer { group, node, range: range.clone() };
         turn.effects.push(Effect::Alarm(alarm));
 
-        let is_binding = turn.level >= Level::VERDICTS;
-        let outvoted = if is_binding { judgement.outvoted.clone() } else { Vec::new() };
+        self.is_binding = turn.level >= Level::VERDICTS;
+        let outvoted = if self.is_binding { judgement.outvoted.clone() } else { Vec::new() };
         let difference = Difference { range, matching: matching(raft, pending), outvoted };
 
         // The missing voters may complete a majority.

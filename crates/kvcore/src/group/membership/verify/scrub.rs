@@ -14,6 +14,7 @@ use crate::group::replication::leadership::Leadership;
 use crate::group::turn::Turn;
 use crate::group::write::propose::Proposer;
 use crate::ids::LogIndex;
+use crate::level::Level;
 use crate::message::PeerMessage;
 use crate::storage::Comparison;
 
@@ -58,7 +59,9 @@ impl Verifier {
     ) -> bool {
         let Comparison { at_ms, differ } = self.compared(raft);
         let needs_update = match &self.difference {
-            Some((_, recheck_at)) => turn.now >= *recheck_at,
+            Some((_, recheck_at)) => {
+                turn.now >= *recheck_at || (turn.level >= Level::VERDICTS && !self.is_binding)
+            }
             // A previous leader may have found a difference.
             None => differ,
         };
