@@ -53,6 +53,12 @@ async fn corrupt(cluster: &Cluster, node: usize, end: Option<&str>) -> anyhow::R
     cluster.restart(node).await
 }
 
+/// Returns the node to which the leadership of the partition of [`KEY`] returns.
+async fn primary(cluster: &Cluster) -> anyhow::Result<usize> {
+    let name = cluster.locate(0, KEY.as_bytes()).await?.owners[0].name.to_string();
+    cluster.nodes().iter().position(|node| node.name == name).context("no such node")
+}
+
 /// Returns the files of rows that repairs have saved on a node, each with its text.
 fn saved_rows(cluster: &Cluster, node: usize) -> anyhow::Result<Vec<(String, String)>> {
     let mut files = Vec::new();
@@ -133,7 +139,7 @@ async fn an_outvoted_leader_never_serves_again_and_its_rows_are_saved() -> anyho
         Cluster::start(ClusterOptions { partitions: 1, ..ClusterOptions::default() }).await?;
     kvctl_ok(&cluster, &["put", "other", "same"]).await?;
     kvctl_ok(&cluster, &["put", KEY, "right"]).await?;
-    let victim = cluster.leader_of(0, KEY.as_bytes()).await?;
+    let victim = primary(&cluster).await?;
     let get = format!("get {KEY}");
     corrupt(&cluster, victim, Some("wrong")).await?;
     eventually(&cluster, &get, 0, "wrong").await?;

@@ -7,7 +7,7 @@ use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::plans::wait_check;
 use integration_tests::wait::hold;
 
-use super::{DEADLINE, KEY, corrupt, saved_rows, wait_stale_read};
+use super::{DEADLINE, KEY, corrupt, primary, saved_rows, wait_stale_read};
 use crate::damaged_disks::{flip, stop, table_of, wait_logged};
 use crate::mistakes::operator::{eventually, expect, run_on};
 
@@ -70,7 +70,7 @@ async fn keys_with_three_different_values_are_rejected_until_an_operator_chooses
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_replica_and_its_copy_do_not_outvote_the_right_one() -> anyhow::Result<()> {
     let cluster = with_key().await?;
-    let source = cluster.leader_of(0, KEY.as_bytes()).await?;
+    let source = primary(&cluster).await?;
     let copy = (source + 1) % 3;
     wait_stale_read(&cluster, copy, 200).await?;
     stop(&cluster, copy).await?;
@@ -100,8 +100,7 @@ async fn a_wrong_replica_and_its_copy_do_not_outvote_the_right_one() -> anyhow::
 async fn the_copy_of_a_wrong_replica_does_not_overwrite_a_node_that_was_down() -> anyhow::Result<()>
 {
     let cluster = with_key().await?;
-    let primary = cluster.locate(0, KEY.as_bytes()).await?.owners.remove(0).name;
-    let copy = (0..3).find(|node| cluster.node(*node).name == primary.to_string()).unwrap();
+    let copy = primary(&cluster).await?;
     let (source, absent) = ((copy + 1) % 3, (copy + 2) % 3);
     for node in [copy, absent] {
         wait_stale_read(&cluster, node, 200).await?;
