@@ -46,6 +46,9 @@ pub struct PartitionDifference {
     /// The nodes whose replicas are outvoted. They are rebuilt automatically.
     #[serde(default)]
     pub outvoted: Vec<String>,
+    /// Whether the partition has been compared since the last request for a scrub.
+    #[serde(default)]
+    pub is_current: bool,
 }
 
 /// The body of `POST /v1/admin/scrub`, which starts a scrub of all partitions.

@@ -92,11 +92,13 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
             checked = (Instant::now(), found.compared);
         }
 
+        let decided =
+            found.differences.iter().filter(|it| it.is_current && !it.outvoted.is_empty());
+        outvoted.extend(decided.map(|it| (it.partition, it.clone())));
+
         progress.set(found.compared);
         tokio::time::sleep(POLL_INTERVAL).await;
         found = client.ask(SCRUB_PATH).await?;
-        let decided = found.differences.iter().filter(|it| !it.outvoted.is_empty());
-        outvoted.extend(decided.map(|it| (it.partition, it.clone())));
     }
     progress.end();
 

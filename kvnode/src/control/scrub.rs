@@ -117,7 +117,8 @@ fn describe(view: &View, reports: &Reports) -> ScrubStatus {
     let requested_ms = view.state.scrub_requested_ms;
     let every = view.state.settings.scrub_every().unwrap_or(Duration::ZERO);
     let partitions = view.ring.partition_bits().count();
-    let compared_at: Vec<u64> = leaders(reports).values().map(|raft| raft.compared_ms).collect();
+    let leaders = leaders(reports);
+    let compared_at: Vec<u64> = leaders.values().map(|raft| raft.compared_ms).collect();
     let since = compared_at.iter().filter(|at| **at >= requested_ms.max(1)).count();
     let all_reported = compared_at.len() == partitions as usize;
     let oldest = compared_at.iter().min().copied().filter(|at| all_reported && *at > 0);
@@ -127,6 +128,7 @@ fn describe(view: &View, reports: &Reports) -> ScrubStatus {
         range: difference.range.clone(),
         alike: difference.matching.iter().map(names).collect(),
         outvoted: names(&difference.outvoted),
+        is_current: leaders[&partition].compared_ms >= requested_ms,
     });
     let survey =
         Survey { state: &view.state, reports, is_live: |node| reports.contains_key(&node) };
