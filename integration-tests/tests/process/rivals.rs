@@ -23,6 +23,8 @@ pub async fn wait_ok(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<St
 async fn recovered_on_a_replaced_node() -> anyhow::Result<(Cluster, usize)> {
     let mut cluster = start(3, 4).await?;
     fill(&cluster, "old").await?;
+    // After a scrub, n3 has the last write too.
+    wait_ok(&cluster, &["scrub"]).await?;
     cluster.node(2).kill()?;
     let successor = cluster.add_spare("z3").await?;
     wait_ok(&cluster, &["replace", "n3", "n4", "--now", "--yes"]).await?;
