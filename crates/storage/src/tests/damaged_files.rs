@@ -221,7 +221,6 @@ fn a_file_stays_while_an_older_read_point_needs_it() {
 fn writing_rows_again_never_undoes_a_concurrent_write() {
     let mut fixture = store(SMALL);
     let database = fixture.database.clone();
-    let key = 1_u32.to_be_bytes();
     let rows: Vec<_> =
         (0..KEYS).map(|it| keys::data(PARTITION, Generation(1), &it.to_be_bytes())).collect();
 
@@ -230,9 +229,10 @@ fn writing_rows_again_never_undoes_a_concurrent_write() {
         let mut version = 2;
         while !rewriting.is_finished() {
             version += 1;
-            fixture.put(1, &key, record(version, b"v"));
-            for _ in 0..20 {
-                let found = database.get(PARTITION, Generation(1), &key).unwrap();
+            // Each key is written once, so that a write stays undone until it is checked.
+            (0..KEYS).for_each(|key| fixture.put(1, &key.to_be_bytes(), record(version, b"v")));
+            for key in 0..KEYS {
+                let found = database.get(PARTITION, Generation(1), &key.to_be_bytes()).unwrap();
                 assert_eq!(found, Some(record(version, b"v")));
             }
         }
