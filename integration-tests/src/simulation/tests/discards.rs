@@ -125,6 +125,18 @@ fn a_replica_that_has_promised_starts_no_discard_of_its_own() {
 }
 
 #[test]
+fn a_promise_ends_although_no_replica_can_send_a_snapshot() {
+    let mut cluster = about_to_discard();
+    cluster.wait_until("both promises", |world| promised(world).len() == 2);
+    let waiting = promised(&cluster.world);
+    let discarder = (0..3).find(|node| !waiting.contains(node)).expect("it has not promised");
+    cluster.world.kill(discarder, 0);
+
+    cluster.wait_within(20 * SECONDS, "their end", |world| promised(world).is_empty());
+    assert_eq!(cluster.world.counters.discards, 0);
+}
+
+#[test]
 fn a_promise_ends_when_a_restart_has_ended_the_discard() {
     let mut cluster = about_to_discard();
     (0..3).for_each(|node| restart_with_readable_rows(&mut cluster, node));
