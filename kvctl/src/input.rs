@@ -13,7 +13,7 @@ use kvapi::{KEY_BYTES_MAX, KeyPathError, Precondition, Ttl, VALUE_BYTES_MAX_CAP,
 
 use crate::exit::{Exit, Failure};
 
-pub use kvinput::value::{size as parse_amount, whole};
+pub use kvinput::value::{boolean, size as parse_amount, whole};
 
 /// Parses a duration that is greater than zero.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {

@@ -75,7 +75,13 @@ impl Configuration {
     /// configuration needs a majority of both halves.
     #[must_use]
     pub fn has_majority(&self, has_node: impl Fn(NodeId) -> bool) -> bool {
-        let votes = |voter: &&ReplicaId| self.node_of(**voter).is_some_and(&has_node);
+        self.is_majority(|voter| self.node_of(voter).is_some_and(&has_node))
+    }
+
+    /// Like [`Configuration::has_majority`], for the voters that `has_voter` selects.
+    #[must_use]
+    pub fn is_majority(&self, has_voter: impl Fn(ReplicaId) -> bool) -> bool {
+        let votes = |voter: &&ReplicaId| has_voter(**voter);
         [&self.voters, &self.voters_outgoing].into_iter().all(|voters| {
             voters.is_empty() || voters.iter().filter(votes).count() > voters.len() / 2
         })

@@ -48,12 +48,8 @@ pub enum Event<R> {
         /// Until when the command may wait for a lock or a hold. The core may stop waiting earlier.
         wait_until: Time,
     },
-    /// A linearizable read that could not be served under the lease.
+    /// A linearizable read that could not be confirmed outside the core.
     Read { partition: PartitionId, reply: R },
-    /// Confirms the leadership of all sleeping partitions that this shard leads, without waking
-    /// them. Used by reads that span many partitions. After the reply, the read gates of the
-    /// partitions that are still asleep show that they were up to date after this event.
-    ConfirmSleeping { shard: ShardId, reply: R },
     /// Renews a partition's lease, which reads are using and which expires soon.
     RenewLease { partition: PartitionId },
     /// Sends a leader's commit index to its followers now, instead of with the next message.

@@ -53,6 +53,8 @@ faults! {
     leader_outside_serves: bool = false,
     /// The lease is not checked again after the value is read.
     no_lease_check: bool = false,
+    /// A leader serves reads that no majority has confirmed.
+    reads_unconfirmed: bool = false,
     /// An epoch is published, and its new replicas become voters, before those replicas are
     /// verified.
     publish_unverified: bool = false,

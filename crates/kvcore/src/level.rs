@@ -258,6 +258,8 @@ impl Level {
     pub const LOG_TABLE_ENDS: Self = Self(19);
     /// A node that has left the ring stays registered while it has replicas, whoever has its name.
     pub const PROTECTED_OLD_OWNERS: Self = Self(19);
+    /// Nodes confirm each other's leaderships for reads outside the core, and leases are a setting.
+    pub const CONFIRMED_READS: Self = Self(19);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::VERDICTS;

@@ -18,7 +18,7 @@
 //! - Persist before sending: the state that a message promises is durable before the message is
 //!   sent.
 //! - A group's data, applied index and configuration change in one atomic batch.
-//! - A leader proposes or holds a lease only while it is in its own applied configuration.
+//! - A leader proposes or serves reads only while it is in its own applied configuration.
 
 mod clocks;
 pub mod cluster;
@@ -40,6 +40,7 @@ pub mod message;
 pub mod node;
 mod overload;
 pub mod partition;
+pub mod quorum;
 pub mod read_gate;
 pub mod rebuild;
 mod rejection;

@@ -200,8 +200,8 @@ pub struct SleepHeartbeat {
     pub asleep: Vec<GroupHeartbeat>,
     /// The checksum of the set of sleeping groups after these changes.
     pub checksum: u64,
-    /// Whether a read waits for the response. Otherwise the response is sent with the receiver's
-    /// next heartbeats.
+    /// Whether a read waits for the response, which only nodes of 0.6.0 set. Otherwise the response is
+    /// sent with the receiver's next heartbeats.
     pub is_urgent: bool,
     /// The shards that hold these groups.
     #[serde(with = "Since::<13>")]

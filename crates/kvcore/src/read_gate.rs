@@ -1,24 +1,31 @@
-//! The read gate, through which lease reads on the leader bypass the core.
+//! The read gate, through which linearizable reads bypass the core.
 //!
-//! The core writes the gate, and any thread can read it. A read that passes the gate is
-//! linearizable: the lease held when the read arrived and still held after the value was read, and
-//! everything committed at its arrival had been applied.
+//! The core writes the gate, and any thread can read it. A read that has a [`ReadTicket`] is
+//! linearizable: the replica still led after the read had arrived, and it has applied everything that was
+//! committed by then.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use placement::PartitionId;
 
-use crate::ids::{Generation, LogIndex};
+use crate::configuration::Configuration;
+use crate::ids::{Generation, LogIndex, ReplicaId, Term};
 use crate::lock_gate::LockGate;
 use crate::partition::{ClockOffset, PartitionState, RangeSet};
+use crate::quorum::{LeaderConfirmation, Quorum};
 use crate::rejection::Rejection;
 use crate::time::Time;
 
 /// The state of one replica that readers need. Times are nanoseconds on the core's monotonic clock.
 #[derive(Debug, Default)]
 pub struct ReadGate {
+    /// Set while the replica leads and may serve reads.
+    quorum: ArcSwapOption<Quorum>,
+    /// Set while the replica follows a leader.
+    confirmation: ArcSwapOption<LeaderConfirmation>,
     lease_until: AtomicU64,
     commit: AtomicU64,
     applied: AtomicU64,
@@ -71,15 +78,37 @@ impl std::fmt::Debug for SharedFreshness {
     }
 }
 
-/// Proof that a read arrived while the lease held. It must be checked again after the value is
-/// read.
-#[derive(Debug)]
-#[must_use = "the lease must be checked again after the value was read"]
+/// Proof that a read is linearizable on a replica that has applied [`ReadTicket::index`]. It is valid
+/// only for the request that it was issued to.
+#[derive(Clone, Copy, Debug)]
+#[must_use = "the ticket must be checked again after the value was read"]
 pub struct ReadTicket {
     /// Whether the lease expires soon, and this reader should request its renewal.
     pub renew: bool,
-    /// The end of the lease when the read arrived.
-    until: Time,
+    index: LogIndex,
+    /// The end of the lease when the read arrived. `None` if a majority has confirmed the leader.
+    lease_until: Option<Time>,
+}
+
+impl ReadTicket {
+    /// Returns an index that covers everything that was committed when the read arrived.
+    #[must_use]
+    pub fn index(&self) -> LogIndex {
+        self.index
+    }
+
+    #[must_use]
+    pub fn is_leased(&self) -> bool {
+        self.lease_until.is_some()
+    }
+}
+
+/// The leader's state after a read has arrived. A majority has yet to confirm it.
+#[derive(Debug)]
+pub struct UnconfirmedRead {
+    pub(crate) quorum: Arc<Quorum>,
+    /// The commit index.
+    pub(crate) index: LogIndex,
 }
 
 impl ReadGate {
@@ -87,6 +116,53 @@ impl ReadGate {
     #[must_use]
     pub(crate) fn new(lease_unchecked: bool) -> Self {
         Self { lease_unchecked, ..Self::default() }
+    }
+
+    /// Samples the leader's state for a read. Returns `None` unless this replica leads and may serve reads.
+    #[must_use]
+    pub fn begin_unconfirmed_read(&self) -> Option<UnconfirmedRead> {
+        // This comes first, so that the commit index covers the first entry of the leader's term.
+        let quorum = self.quorum.load_full()?;
+        Some(UnconfirmedRead { quorum, index: LogIndex(self.commit.load(Ordering::Acquire)) })
+    }
+
+    /// Admits a read whose leader a majority has confirmed, if the read's index is applied.
+    pub(crate) fn confirm(&self, index: LogIndex) -> Option<ReadTicket> {
+        let ticket = ReadTicket { renew: false, index, lease_until: None };
+        self.has_applied(&ticket).then_some(ticket)
+    }
+
+    /// Returns whom this replica follows. The replica has not voted in any later term.
+    #[must_use]
+    pub fn confirmation(&self) -> Option<LeaderConfirmation> {
+        self.confirmation.load().as_deref().copied()
+    }
+
+    /// Publishes the confirmation. Must be called before any message of a new term is sent.
+    pub(crate) fn note_confirmation(&self, confirmation: Option<LeaderConfirmation>) {
+        if self.confirmation() != confirmation {
+            self.confirmation.store(confirmation.map(Arc::new));
+        }
+    }
+
+    /// Opens the gate for reads that these voters confirm. Must be called before any message of a new
+    /// term or configuration is sent.
+    pub(crate) fn note_leading(&self, leader: ReplicaId, term: Term, voters: &Configuration) {
+        if !self.quorum.load().as_ref().is_some_and(|quorum| quorum.is_for(term, voters)) {
+            self.quorum.store(Some(Arc::new(Quorum::new(leader, term, voters))));
+        }
+    }
+
+    pub(crate) fn note_not_leading(&self) {
+        if self.quorum.load().is_some() {
+            self.quorum.store(None);
+        }
+    }
+
+    /// Returns whether the gate may hold a lease. This reads no clock.
+    #[must_use]
+    pub fn was_leased(&self) -> bool {
+        self.lease_until.load(Ordering::Relaxed) > 0
     }
 
     /// Admits a read if the lease holds and all committed entries are applied. If less than
@@ -102,15 +178,27 @@ impl ReadGate {
         }
         let ends_soon = Time::from_nanos(until).since(now) < renew_within;
         let renew = ends_soon && !self.renewal_requested.swap(true, Ordering::AcqRel);
-        Some(ReadTicket { renew, until: Time::from_nanos(until) })
+        Some(ReadTicket {
+            renew,
+            index: LogIndex(commit),
+            lease_until: Some(Time::from_nanos(until)),
+        })
     }
 
-    /// Whether the lease still holds after the value was read. If it does not, the value must be
-    /// discarded.
+    /// Whether the replica has the entries that a ticket needs. Call it before the value is read, because
+    /// the replica may have been replaced since the ticket was issued.
+    #[must_use]
+    pub fn has_applied(&self, ticket: &ReadTicket) -> bool {
+        self.applied() >= ticket.index.max(LogIndex(1))
+    }
+
+    /// Whether the ticket's lease, if it has one, still holds after the value was read. If it does not, the
+    /// value must be discarded.
     #[must_use]
     pub fn is_lease_still_valid(&self, ticket: &ReadTicket, now: Time) -> bool {
+        let Some(until_then) = ticket.lease_until else { return true };
         let until = Time::from_nanos(self.lease_until.load(Ordering::Acquire));
-        self.lease_unchecked || (now < until && ticket.until <= until)
+        self.lease_unchecked || (now < until && until_then <= until)
     }
 
     /// Returns what readers need to know about the partition's locks.
@@ -163,13 +251,6 @@ impl ReadGate {
         LogIndex(self.applied.load(Ordering::Acquire))
     }
 
-    /// Returns the index that a follower must reach before it serves a read, once this leader has
-    /// confirmed its leadership. Returns `None` if the gate has closed since.
-    #[must_use]
-    pub fn read_index(&self) -> Option<LogIndex> {
-        Some(self.applied()).filter(|applied| applied.get() > 0)
-    }
-
     /// Returns the latest time at which this replica is proven up to date: everything committed
     /// before that time is visible here. `None` if nothing has been proven since the process
     /// started.
@@ -191,11 +272,6 @@ impl ReadGate {
     /// Returns whether the replica was read since the last call.
     pub(crate) fn take_reader(&self) -> bool {
         self.has_reader.load(Ordering::Relaxed) && self.has_reader.swap(false, Ordering::Relaxed)
-    }
-
-    #[must_use]
-    pub fn is_asleep(&self) -> bool {
-        self.asleep_since.load(Ordering::Relaxed) > 0
     }
 
     fn complete_asleep(&self) -> Option<u64> {
@@ -312,9 +388,16 @@ impl ReadGate {
         self.applied.store(index.get(), Ordering::Release);
     }
 
-    /// Closes the gate: revokes the lease, and resets the applied index and the freshness.
-    pub(crate) fn close(&self) {
+    /// Ends the replica's part in reads: revokes the lease, and withdraws the quorum and the confirmation.
+    pub(crate) fn withdraw(&self) {
         self.set_lease(Time::ZERO);
+        self.note_not_leading();
+        self.note_confirmation(None);
+    }
+
+    /// Closes the gate: [withdraws](Self::withdraw), and resets the applied index and the freshness.
+    pub(crate) fn close(&self) {
+        self.withdraw();
         self.applied.store(0, Ordering::Release);
         self.asleep_since.store(0, Ordering::SeqCst);
         self.complete_at.store(0, Ordering::Release);

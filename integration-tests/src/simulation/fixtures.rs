@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvcore::cluster::{ClusterState, Registration};
 use kvcore::decisions::bootstrap::{self, BootstrapOptions, Candidate};
-use kvcore::{ClusterId, GroupId, ReplicaId};
+use kvcore::{ClusterId, GroupId, Level, ReplicaId};
 use placement::{
     NodeId, NodeName, PartitionBits, PartitionId, ReplicationFactor, TokenPolicy, Weight, Zone,
 };
@@ -77,6 +77,8 @@ pub fn bootstrap_cluster(setup: &Setup) -> Arc<ClusterState> {
         Ok,
     );
     let mut state = state.expect("empty nodes can form a cluster");
+
+    state.settings.read_leases = setup.has_leases && state.level >= Level::CONFIRMED_READS;
 
     // A new cluster would wait a whole interval for its first scheduled scrub.
     state.history[0].activated_at_ms = 0;

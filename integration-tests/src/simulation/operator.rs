@@ -472,6 +472,8 @@ impl World {
             grace_ms: Some(self.rng.within(&(0..4000))),
             election_timeout_ms: (view.level >= Level::CONFIGURABLE_ELECTION_TIMEOUT)
                 .then(|| *self.rng.pick(&TIMEOUTS_MS).unwrap_or(&0)),
+            read_leases: (self.setup.has_leases && view.level >= Level::CONFIRMED_READS)
+                .then_some(throttle > 0),
             ..SettingsChange::default()
         };
         self.send_command(leader, ClusterCommand::Configure(change));

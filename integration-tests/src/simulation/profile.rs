@@ -468,6 +468,8 @@ pub struct Setup {
     pub has_rejoins: bool,
     /// Whether the keys of transactions are accounts, and clients send only transfers and audits.
     pub has_accounts: bool,
+    /// Whether leaders serve reads under leases, which trusts the clocks. It needs level 19.
+    pub has_leases: bool,
     /// Set if every partition counts as large, whatever records it has.
     pub large: Option<LargePartitions>,
 }
@@ -508,6 +510,7 @@ impl Setup {
             has_repairs: false,
             has_rejoins: false,
             has_accounts: false,
+            has_leases: seed % 3 == 2,
             large: None,
         }
     }
@@ -521,6 +524,7 @@ impl Setup {
             zones: 1,
             partition_bits: 1,
             keys: 4,
+            has_leases: false,
             profile: Profile { clients: 0, ..Profile::calm() },
             ..Self::of_seed(seed)
         }

@@ -117,6 +117,8 @@ counters! {
     lease_reads,
     /// Reads served after a quorum round.
     round_reads,
+    /// Requests in the rounds that confirm leaders outside the core.
+    confirmation_requests,
     /// Reads served by a follower.
     follower_reads,
     /// Calls that did not find their leader at the first attempt.

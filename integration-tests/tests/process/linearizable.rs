@@ -40,9 +40,9 @@ pub(crate) async fn check_version_changes(previous: PathBuf) -> anyhow::Result<(
 
 /// The checker is only useful if it detects a store that is incorrect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stale_reads_without_the_lease_check_are_detected() -> anyhow::Result<()> {
+async fn stale_reads_that_no_majority_has_confirmed_are_detected() -> anyhow::Result<()> {
     check_detected(
-        "no-lease-check",
+        "reads-unconfirmed",
         RunOptions {
             is_legacy: true,
             kinds: vec![Fault::PauseLeader],

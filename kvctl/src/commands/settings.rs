@@ -7,7 +7,7 @@ use kvapi::plans::SettingsRequest;
 use crate::commands::migrate::throttle;
 use crate::exit::Failure;
 use crate::globals::Globals;
-use crate::input::whole;
+use crate::input::{boolean, whole};
 
 /// Arguments of `settings`. Without any, the settings are shown.
 #[derive(Debug, clap::Args)]
@@ -32,6 +32,10 @@ pub struct Args {
     /// if a key already starts with `redis-db/N/`.
     #[arg(long)]
     enable_redis_databases: bool,
+    /// Serve linearizable reads under a lease, which saves a round trip: on or off. Turn it on only if
+    /// no machine is ever paused together with its clocks.
+    #[arg(long, value_parser = boolean, value_name = "on|off")]
+    read_leases: Option<bool>,
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
@@ -41,6 +45,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         scrub_every_ms: args.scrub_every.map(throttle::millis),
         election_timeout_ms: args.election_timeout.map(throttle::millis),
         enable_redis_databases: args.enable_redis_databases,
+        read_leases: args.read_leases,
         ..args.copies.request()
     };
     throttle::change(globals, &args.copies, &change, throttle::Shown::All).await

@@ -63,6 +63,7 @@ fn fault<'a>(faults: &'a mut Faults, name: &str) -> Option<&'a mut bool> {
         "applied-index-apart" => &mut faults.applied_index_apart,
         "leader-outside-serves" => &mut faults.leader_outside_serves,
         "no-lease-check" => &mut faults.no_lease_check,
+        "reads-unconfirmed" => &mut faults.reads_unconfirmed,
         "publish-unverified" => &mut faults.publish_unverified,
         "retire-unchecked" => &mut faults.retire_unchecked,
         "learner-counts" => &mut faults.learner_counts,

@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use arc_swap::{ArcSwap, Guard};
 use kvcore::partition::KeyEvent;
+use kvcore::quorum::LeaderConfirmation;
 use kvcore::read_gate::ReadGate;
 use kvcore::{GroupId, ShardId, Shards};
 use parking_lot::{Mutex, MutexGuard};
@@ -155,6 +156,12 @@ impl Groups {
     #[must_use]
     pub fn of_partition(&self, partition: PartitionId) -> Option<&Group> {
         self.get(GroupId::of_partition(partition))
+    }
+
+    /// Returns which leader the local replica of a partition follows.
+    #[must_use]
+    pub fn confirmation(&self, partition: PartitionId) -> Option<LeaderConfirmation> {
+        self.of_partition(partition)?.replica.as_ref()?.gate.confirmation()
     }
 
     /// Returns the groups that have a replica on this node.

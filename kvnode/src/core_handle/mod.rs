@@ -74,13 +74,9 @@ impl Input {
     /// Whether this is a query, or a request that another node can serve.
     fn can_be_withdrawn(&self) -> bool {
         match self {
-            Self::Event(event) => matches!(
-                event,
-                Event::Write { .. }
-                    | Event::Read { .. }
-                    | Event::ConfirmSleeping { .. }
-                    | Event::Cluster { .. }
-            ),
+            Self::Event(event) => {
+                matches!(event, Event::Write { .. } | Event::Read { .. } | Event::Cluster { .. })
+            }
             Self::Summaries(_) | Self::Activity(_) | Self::Transfers(_) | Self::Stats(_) => true,
             Self::Entries(..) | Self::Stop => false,
         }
@@ -359,7 +355,6 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
     match event {
         Event::Write { reply, .. }
         | Event::Read { reply, .. }
-        | Event::ConfirmSleeping { reply, .. }
         | Event::Cluster { reply, .. }
         | Event::RecoverGroup0 { reply, .. }
         | Event::TransferLeadership { reply, .. } => Some(reply),

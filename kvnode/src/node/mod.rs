@@ -201,6 +201,7 @@ impl Node {
         let limiter = Limiter::default();
         let (recoveries, overdue_locks) = Recoveries::new();
         let (home_queries, queued_queries) = tokio::sync::mpsc::channel(HomeQuery::QUEUED_MAX);
+        let (rounds, waiting_reads) = tokio::sync::mpsc::unbounded_channel();
         let store = LocalStore {
             clock: Arc::clone(&cluster_clock),
             node: local.id(),
@@ -221,6 +222,7 @@ impl Node {
             scripts: Scripts::new(memory.pool(Purpose::Transactions)),
             recoveries: recoveries.clone(),
             home_queries,
+            rounds,
             event_reads: Default::default(),
             usage_lock: Default::default(),
             activity: Default::default(),
@@ -351,6 +353,7 @@ impl Node {
         tasks.spawn(watch_pressure(Arc::clone(&disk), database.clone(), core.clone(), synced));
         tasks.spawn(Arc::clone(&router).recover_locks(overdue_locks));
         tasks.spawn(Arc::clone(&router).query_homes(queued_queries));
+        tasks.spawn(Arc::clone(&router).run_rounds(waiting_reads));
         tasks.spawn(run_housekeeping(Arc::clone(&router), reporter.clone(), snapshots));
         if let Some(timeout) = config.stall_timeout {
             tasks.spawn(stalled_exit::exit_if_stalled(reporter.clone(), timeout));

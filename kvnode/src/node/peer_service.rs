@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use kvcore::Event;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, Registration};
 use kvcore::message::PeerMessage;
+use kvcore::read_gate::ReadTicket;
+use kvcore::routing::rounds::ROUND_READS_MAX;
 use kvcore::transaction::driver::Cluster;
 use kvcore::transaction::serve;
 use kvcore::watch::events;
@@ -56,13 +58,19 @@ impl PeerService for PeerHandler {
             PeerRequest::Write { partition, command } => {
                 self.router.store().write_for_peer(partition, command, deadline, responder);
             }
-            PeerRequest::Read { partition, key, consistency } => {
-                match self.router.store().read_fast(partition, &key, consistency) {
-                    Some(stored) => responder.respond(to_response(stored, value)),
-                    None => self.respond_async(responder, async move |store| {
-                        to_response(store.read(partition, &key, consistency, deadline).await, value)
-                    }),
+            PeerRequest::Read { partition, key, consistency, confirmation } => {
+                let store = self.router.store();
+                let read =
+                    (partition, serve::begin_forwarded_read(store, partition, from, confirmation));
+                if let Some(stored) = store.read_fast(read, &key, consistency) {
+                    return responder.respond(to_response(stored, value));
                 }
+
+                let router = Arc::clone(&self.router);
+                tokio::spawn(async move {
+                    let stored = router.store().read(read, &key, consistency, deadline).await;
+                    responder.respond(to_response(stored, value));
+                });
             }
             PeerRequest::ReadPart { partition, key, read } => {
                 let router = Arc::clone(&self.router);
@@ -91,15 +99,16 @@ impl PeerService for PeerHandler {
                     to_response(replies, PeerResponse::Replies)
                 })
             }
-            PeerRequest::Transact { partition, transaction } => {
+            PeerRequest::Transact { partition, transaction, confirmation } => {
                 self.respond_async(responder, async move |store| {
-                    let outcome = store.transact(partition, *transaction, deadline).await;
+                    let ticket = serve::begin_forwarded_read(&store, partition, from, confirmation);
+                    let outcome = store.transact((partition, ticket), *transaction, deadline).await;
                     to_response(outcome, PeerResponse::Transacted)
                 });
             }
             PeerRequest::ReadSnapshot { partition, request } => {
                 self.respond_async(responder, async move |store| {
-                    let read = store.read_snapshot(partition, request, deadline).await;
+                    let read = store.read_snapshot(from, partition, request, deadline).await;
                     to_response(read, PeerResponse::Snapshot)
                 });
             }
@@ -107,7 +116,7 @@ impl PeerService for PeerHandler {
                 // Cloning the store would cost as much as a small read.
                 let router = Arc::clone(&self.router);
                 tokio::spawn(async move {
-                    let read = router.store().read_snapshots(requests, deadline).await;
+                    let read = router.store().read_snapshots(from, requests, deadline).await;
                     responder.respond(to_response(read, PeerResponse::Snapshots));
                 });
             }
@@ -252,14 +261,27 @@ impl PeerService for PeerHandler {
                 let report = call.execute(&self.router.store().database);
                 responder.respond(PeerResponse::Compaction(report));
             }
-            PeerRequest::ReadIndex { partition } => {
-                match serve::read_index_under_lease(self.router.store(), partition) {
-                    Some(index) => responder.respond(PeerResponse::ReadIndex(index)),
+            PeerRequest::ReadIndex { partition, confirmation } => {
+                let index = |ticket: ReadTicket| PeerResponse::ReadIndex(ticket.index());
+                match serve::begin_forwarded_read(
+                    self.router.store(),
+                    partition,
+                    from,
+                    confirmation,
+                ) {
+                    Some(ticket) => responder.respond(index(ticket)),
                     None => self.respond_async(responder, async move |store| {
-                        let index = serve::read_index(&store, partition, deadline).await;
-                        to_response(index, PeerResponse::ReadIndex)
+                        to_response(serve::begin_read(&store, partition, deadline).await, index)
                     }),
                 }
+            }
+            PeerRequest::ConfirmLeaders { partitions } if partitions.len() > ROUND_READS_MAX => {
+                responder.reject(Rejection::Malformed);
+            }
+            PeerRequest::ConfirmLeaders { partitions } => {
+                let groups = self.router.store().groups.load();
+                let confirmations = partitions.into_iter().map(|it| groups.confirmation(it));
+                responder.respond(PeerResponse::LeadersConfirmed(confirmations.collect()));
             }
             PeerRequest::Fenced { fence, sender } => {
                 self.local.admissions().peer_fenced(fence, &sender, self.local.view());

@@ -8,8 +8,8 @@ use crate::observability::log_once::LogOnce;
 /// Request counters. Reads are counted by the path that served them.
 #[derive(Clone, Debug)]
 pub(crate) struct ServedCounters {
-    pub(super) lease: Counter,
-    pub(super) round: Counter,
+    lease: Counter,
+    round: Counter,
     pub(super) stale: Counter,
     pub(crate) follower: Counter,
     pub(super) disk: Counter,
@@ -18,6 +18,13 @@ pub(crate) struct ServedCounters {
     pub(super) lock_waits: Counter,
     /// Deduplicates the log lines of failed reads.
     pub(super) failures: LogOnce<PartitionId>,
+}
+
+impl ServedCounters {
+    /// Returns the counter of the linearizable reads on a leader.
+    pub(super) fn linearizable(&self, is_leased: bool) -> &Counter {
+        if is_leased { &self.lease } else { &self.round }
+    }
 }
 
 impl Default for ServedCounters {

@@ -74,7 +74,8 @@ impl LocalStore {
     ) -> Result<Turn, Rejection> {
         self.replica_to_read(partition, &wait.key)?;
         let is_free = async || {
-            let record = serve::read_key(self, partition, &wait.key, Instant::now(), deadline);
+            let record =
+                serve::read_key(self, (partition, None), &wait.key, Instant::now(), deadline);
             match record.await {
                 Ok(record) => Ok(record.is_none()),
                 Err(Rejection::Locked { .. }) => Ok(false),

@@ -76,11 +76,10 @@ impl LocalStore {
         with_locks: bool,
         deadline: Instant,
     ) -> Result<TransactionStatus, Rejection> {
-        if serve::read_index_under_lease(self, partition).is_none() {
-            self.confirm_leadership(partition, deadline).await?;
-        }
+        let ticket = serve::begin_read(self, partition, deadline).await?;
         let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
-        let replica = self.replica(partition).ok_or_else(no_replica)?;
+        let replica = self.replica(partition).filter(|it| it.gate.has_applied(&ticket));
+        let replica = replica.ok_or_else(no_replica)?;
         let generation = replica.gate.generation();
         let needs_cut = replica.gate.locks().needs_cut();
         let list = move |point: &ReadPoint| {

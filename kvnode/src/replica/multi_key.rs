@@ -38,8 +38,9 @@ impl LocalStore {
         };
 
         let limit = SharedLimit::of([&request]);
-        let read =
-            self.read_filtered(partition, (request, |it| !is_hash(it)), &limit, deadline).await?;
+        let read = self
+            .read_filtered((self.node, partition), (request, |it| !is_hash(it)), &limit, deadline)
+            .await?;
         let found = match read {
             SnapshotResponse::Read(read) => {
                 read.keys.into_iter().map(|it| (it.is_live, it.record)).collect()

@@ -31,10 +31,9 @@ impl LocalStore {
         location: &RecordLocation,
         deadline: Instant,
     ) -> Result<bool, Rejection> {
-        if serve::read_index_under_lease(self, partition).is_none() {
-            serve::read_index(self, partition, deadline).await?;
-        }
-        let replica = self.replica(partition).ok_or(Rejection::NotNow)?;
+        let ticket = serve::begin_read(self, partition, deadline).await?;
+        let replica = self.replica(partition).filter(|it| it.gate.has_applied(&ticket));
+        let replica = replica.ok_or(Rejection::NotNow)?;
         let generation = replica.gate.generation();
         let clock_ms = replica.gate.clock_ms(clock::now());
 

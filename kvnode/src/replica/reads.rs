@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use kvapi::Consistency;
 use kvcore::Rejection;
 use kvcore::partition::Record;
+use kvcore::read_gate::ReadTicket;
 use kvcore::transaction::serve::{self, Cached, Store, Stored, expires_ms};
 use kvredis::Reply;
 use kvredis::operation::PartialRead;
@@ -45,11 +46,10 @@ fn kind_of(consistency: Consistency) -> ReadKind {
 }
 
 impl LocalStore {
-    /// Reads a key's record. Try [`LocalStore::read_fast`] first, because this may use another
-    /// thread even for a cached key.
+    /// Reads a key's record. A linearizable read without a ticket gets one first.
     pub async fn read(
         &self,
-        partition: PartitionId,
+        (partition, ticket): (PartitionId, Option<ReadTicket>),
         key: &Bytes,
         consistency: Consistency,
         deadline: Instant,
@@ -58,7 +58,7 @@ impl LocalStore {
         let (record, staleness_ms) = match consistency {
             Consistency::Linearizable => {
                 let wait_until = serve::lock_deadline(self, deadline);
-                (serve::read_key(self, partition, key, wait_until, deadline).await?, None)
+                (serve::read_key(self, (partition, ticket), key, wait_until, deadline).await?, None)
             }
             Consistency::Stale => {
                 let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
@@ -106,11 +106,10 @@ impl LocalStore {
         key: &Bytes,
         deadline: Instant,
     ) -> Result<Option<Record>, Rejection> {
-        let stored = match self.read_fast(partition, key, Consistency::Linearizable) {
+        let read = (partition, Some(serve::begin_read(self, partition, deadline).await?));
+        let stored = match self.read_fast(read, key, Consistency::Linearizable) {
             Some(stored) => stored?,
-            None => {
-                Box::pin(self.read(partition, key, Consistency::Linearizable, deadline)).await?
-            }
+            None => Box::pin(self.read(read, key, Consistency::Linearizable, deadline)).await?,
         };
 
         let record = stored.record.map(Record::decode).transpose();
@@ -120,26 +119,31 @@ impl LocalStore {
     /// Performs a linearizable read that fails instead of waiting for a lock.
     pub(super) async fn read_unless_locked(
         &self,
-        partition: PartitionId,
+        (partition, ticket): (PartitionId, Option<ReadTicket>),
         key: &Bytes,
         deadline: Instant,
     ) -> Result<ReadResponse, Rejection> {
         let replica = self.replica_to_read(partition, key)?;
-        let record = serve::read_key(self, partition, key, Instant::now(), deadline).await?;
+        let record =
+            serve::read_key(self, (partition, ticket), key, Instant::now(), deadline).await?;
         Ok(ReadResponse {
             record: self.finish_read(&replica, ReadKind::Leader, key, record),
             staleness_ms: None,
         })
     }
 
-    /// Reads a key's record without blocking. Returns `None` if the read needs the core or the
-    /// disk.
+    /// Reads a key's record without blocking. Returns `None` if the read needs the disk, or is
+    /// linearizable and has no valid ticket.
     pub fn read_fast(
         &self,
-        partition: PartitionId,
+        (partition, ticket): (PartitionId, Option<ReadTicket>),
         key: &[u8],
         consistency: Consistency,
     ) -> Option<Result<ReadResponse, Rejection>> {
+        if consistency == Consistency::Linearizable && ticket.is_none() {
+            return None;
+        }
+
         let replica = match self.replica_to_read(partition, key) {
             Ok(replica) => replica,
             Err(rejection) => return Some(Err(rejection)),
@@ -158,7 +162,7 @@ impl LocalStore {
 
         let fast = match consistency {
             Consistency::Linearizable => {
-                immediately(serve::read_under_lease(self, &replica.gate, partition, key))
+                immediately(serve::read_from_memory(self, &replica.gate, partition, key, ticket?))
             }
             Consistency::Stale => immediately(self.read_in_memory(&replica, partition, key)),
         };
@@ -166,7 +170,7 @@ impl LocalStore {
             Ok(Cached::Hit(record)) => {
                 let staleness_ms = match staleness_bound {
                     None => {
-                        self.counters.lease.increment(1);
+                        self.counters.linearizable(ticket?.is_leased()).increment(1);
                         None
                     }
                     Some(staleness_bound) => {

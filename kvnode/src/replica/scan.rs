@@ -1,18 +1,17 @@
-//! Scans the partitions that this node leads, at one read point of the store and under their
-//! leases.
+//! Scans the partitions that this node leads, at one read point of the store.
 //!
-//! Sleeping partitions have no lease. Their leadership is confirmed in one batch per shard.
+//! Their leaderships are confirmed together, in a round that wakes no sleeping partition.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use kvapi::scan::PAGE_BYTES_MAX;
 use kvcore::listing::{KeyRange, ScanResult};
 use kvcore::transaction::serve;
-use kvcore::{Event, GroupId, Overload, Rejection};
+use kvcore::{Overload, Rejection, Time};
 use placement::PartitionId;
 use storage::ReadPoint;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -22,10 +21,9 @@ use super::cursors::{
     Cursors, PageResult, PartitionInfo, ReadContext, Unreadable, read_ahead_bytes_max,
 };
 use super::scan_locks::holders_on_page;
-use super::scan_scope::{LedPartition, Scope, Unserved};
+use super::scan_scope::{LedPartition, Scope, led_replica};
 use super::store::LocalStore;
-use crate::core_handle::ReplyTo;
-use crate::core_handle::groups::Groups;
+use crate::core_handle::groups::{Groups, LocalReplica};
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
 use crate::runtime::threads::Threads;
@@ -33,7 +31,7 @@ use crate::runtime::threads::Threads;
 /// Maximum attempts of a scan whose partitions change during the read.
 const ATTEMPTS_MAX: usize = 8;
 
-/// Maximum concurrent leadership confirmations for partitions without a lease.
+/// Maximum concurrent leadership confirmations in the core.
 const CONFIRMATIONS_MAX: usize = 256;
 
 /// Maximum concurrent scans. Further scans wait, because each holds a page in memory and keeps the
@@ -91,7 +89,7 @@ impl LocalStore {
         deadline: Instant,
     ) -> Result<ScanResult, Rejection> {
         let groups = self.groups.load_full();
-        let mut scope = self.confirm_scope(&groups, partitions, deadline).await?;
+        let mut scope = self.confirm_scope(&groups, partitions, deadline).await;
 
         let wait_until = serve::lock_deadline(self, deadline);
         let mut arrival = None;
@@ -163,71 +161,75 @@ impl LocalStore {
         Err(Rejection::Overloaded(Overload::ReplicaChanged))
     }
 
-    /// Finds the partitions that this node leads, by their leases or by querying their followers.
+    /// Finds the partitions that this node leads, and begins a read in each.
     async fn confirm_scope<'a>(
         &self,
         groups: &'a Groups,
         partitions: Vec<PartitionId>,
         deadline: Instant,
-    ) -> Result<Scope<'a>, Rejection> {
+    ) -> Scope<'a> {
         let now = clock::now();
-        let mut scope = Scope::new(groups, partitions, now);
-        self.confirm_sleeping(&scope.led, deadline).await?;
+        let mut scope = Scope { led: Vec::with_capacity(partitions.len()), unserved: Vec::new() };
+        let mut in_round = Vec::new();
+        let mut in_core = Vec::new();
 
-        let unconfirmed = scope.unconfirmed_since(now);
-        let not_led = self.confirm_each(unconfirmed, deadline).await;
-        scope.exclude(not_led);
+        for partition in partitions {
+            let replica = match led_replica(groups, partition) {
+                Ok(replica) => replica,
+                Err(unserved) => {
+                    scope.unserved.push(unserved);
+                    continue;
+                }
+            };
 
-        for led in &mut scope.led {
-            led.clock_ms = led.replica.gate.clock_ms(now);
-        }
-        Ok(scope)
-    }
-
-    /// Confirms the leadership of the sleeping partitions, in one batch per shard.
-    async fn confirm_sleeping(
-        &self,
-        led: &[LedPartition<'_>],
-        deadline: Instant,
-    ) -> Result<(), Rejection> {
-        let shards: BTreeSet<_> = led
-            .iter()
-            .filter(|led| led.ticket.is_none() && led.replica.gate.is_asleep())
-            .map(|led| self.core.shards().of(GroupId::of_partition(led.partition)))
-            .collect();
-
-        let mut receivers = Vec::new();
-        for shard in shards {
-            let (reply, receiver) = ReplyTo::task(None);
-            self.core.request(Event::ConfirmSleeping { shard, reply });
-            receivers.push(receiver);
-        }
-
-        for receiver in receivers {
-            let reply = self.wait_for_reply(receiver, deadline).await;
-            reply.map_err(|_| Rejection::DeadlineExceeded)?;
-        }
-        Ok(())
-    }
-
-    /// Confirms the leadership of each partition, and returns the partitions for which that failed.
-    async fn confirm_each(&self, partitions: Vec<PartitionId>, deadline: Instant) -> Vec<Unserved> {
-        // Limit the concurrency, so that the core can process writes in between.
-        let mut results = stream::iter(partitions)
-            .map(|partition| async move {
-                (partition, self.confirm_leadership(partition, deadline).await)
-            })
-            .buffer_unordered(CONFIRMATIONS_MAX);
-
-        let mut failed = Vec::new();
-        while let Some((partition, result)) = results.next().await {
-            match result {
-                Ok(()) => {}
-                Err(Rejection::NotLeader { leader, .. }) => failed.push((partition, leader)),
-                Err(_) => failed.push((partition, None)),
+            // Do not renew leases early, because that would keep all partitions awake.
+            let gate = &*replica.gate;
+            if let Some(ticket) = gate.begin_read(now, Duration::ZERO) {
+                scope.add(partition, replica, ticket, now);
+            } else if let Some(read) = gate.begin_unconfirmed_read() {
+                in_round.push((partition, replica, serve::join_round(self, gate, partition, read)));
+            } else {
+                in_core.push((partition, replica));
             }
         }
-        failed
+
+        for (partition, replica, confirmed) in in_round {
+            match timeout_at(deadline.into(), confirmed).await {
+                Ok(Some(ticket)) => scope.add(partition, replica, ticket, now),
+                Ok(None) | Err(_) => in_core.push((partition, replica)),
+            }
+        }
+
+        self.confirm_each_in_core(&mut scope, in_core, now, deadline).await;
+        // A cursor continues only for the same partitions in the same order.
+        scope.led.sort_by_key(|led| led.partition);
+        scope
+    }
+
+    async fn confirm_each_in_core<'a>(
+        &self,
+        scope: &mut Scope<'a>,
+        replicas: Vec<(PartitionId, &'a LocalReplica)>,
+        arrival: Time,
+        deadline: Instant,
+    ) {
+        let partitions: Vec<_> = replicas.iter().map(|(partition, _)| *partition).collect();
+        // Limit the concurrency, so that the core can process writes in between.
+        let results: Vec<_> = stream::iter(partitions)
+            .map(|partition| serve::begin_read_in_core(self, partition, deadline))
+            .buffered(CONFIRMATIONS_MAX)
+            .collect()
+            .await;
+
+        for ((partition, replica), result) in replicas.into_iter().zip(results) {
+            match result {
+                Ok(ticket) => scope.add(partition, replica, ticket, arrival),
+                Err(Rejection::NotLeader { leader, .. }) => {
+                    scope.unserved.push((partition, leader))
+                }
+                Err(_) => scope.unserved.push((partition, None)),
+            }
+        }
     }
 
     /// Reads a page on a scan thread.

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use kvcore::Time;
 use kvcore::read_gate::ReadTicket;
@@ -21,27 +20,28 @@ pub(super) struct Scope<'a> {
     pub unserved: Vec<Unserved>,
 }
 
+/// Returns the local replica of a partition that this node believes it leads.
+pub(super) fn led_replica(
+    groups: &Groups,
+    partition: PartitionId,
+) -> Result<&LocalReplica, Unserved> {
+    let group = groups.of_partition(partition);
+    let replica = group.filter(|group| group.is_leader).and_then(|group| group.replica.as_ref());
+    let replica = replica.filter(|replica| replica.gate.applied().get() > 0);
+    replica.ok_or_else(|| (partition, group.and_then(|group| group.leader)))
+}
+
 impl<'a> Scope<'a> {
-    /// Begins a read in each partition that this node believes it leads.
-    pub fn new(groups: &'a Groups, partitions: Vec<PartitionId>, now: Time) -> Self {
-        let mut led = Vec::with_capacity(partitions.len());
-        let mut unserved = Vec::new();
-
-        for partition in partitions {
-            let group = groups.of_partition(partition);
-            let led_group = group.filter(|group| group.is_leader);
-            let replica = led_group.and_then(|group| group.replica.as_ref());
-            let Some(replica) = replica.filter(|replica| replica.gate.applied().get() > 0) else {
-                unserved.push((partition, group.and_then(|group| group.leader)));
-                continue;
-            };
-
-            // Do not renew leases early, because that would keep all partitions awake.
-            let ticket = replica.gate.begin_read(now, Duration::ZERO);
-            led.push(LedPartition { partition, replica, ticket, clock_ms: 0 });
-        }
-
-        Self { led, unserved }
+    /// Adds a partition in which the read has begun.
+    pub fn add(
+        &mut self,
+        partition: PartitionId,
+        replica: &'a LocalReplica,
+        ticket: ReadTicket,
+        arrival: Time,
+    ) {
+        let clock_ms = replica.gate.clock_ms(arrival);
+        self.led.push(LedPartition { partition, replica, ticket, clock_ms });
     }
 
     /// Stops serving these partitions.
@@ -49,12 +49,6 @@ impl<'a> Scope<'a> {
         let excluded: BTreeSet<_> = partitions.iter().map(|(partition, _)| *partition).collect();
         self.led.retain(|led| !excluded.contains(&led.partition));
         self.unserved.extend(partitions);
-    }
-
-    /// Returns the partitions that have no lease, and no confirmation since `arrival`.
-    pub fn unconfirmed_since(&self, arrival: Time) -> Vec<PartitionId> {
-        let unconfirmed = self.led.iter().filter(|led| !led.is_confirmed_since(arrival));
-        unconfirmed.map(|led| led.partition).collect()
     }
 
     pub fn expired_leases(&self, now: Time) -> BTreeSet<PartitionId> {
@@ -74,8 +68,7 @@ impl<'a> Scope<'a> {
 pub(super) struct LedPartition<'a> {
     pub partition: PartitionId,
     pub replica: &'a LocalReplica,
-    /// The lease that covers the read. `None` if the core has confirmed leadership instead.
-    pub ticket: Option<ReadTicket>,
+    ticket: ReadTicket,
     /// The leader's clock when the request arrived. Keys that have expired by then are omitted.
     pub clock_ms: u64,
 }
@@ -97,13 +90,8 @@ impl LedPartition<'_> {
         }
     }
 
-    fn is_confirmed_since(&self, arrival: Time) -> bool {
-        self.ticket.is_some() || self.replica.gate.complete_at().is_some_and(|at| at >= arrival)
-    }
-
     fn has_lease_expired(&self, now: Time) -> bool {
-        let Some(ticket) = &self.ticket else { return false };
-        !self.replica.gate.is_lease_still_valid(ticket, now)
+        !self.replica.gate.is_lease_still_valid(&self.ticket, now)
     }
 
     fn is_replaced_since(&self, part: &PartitionInfo, current: &Groups) -> bool {
@@ -111,6 +99,6 @@ impl LedPartition<'_> {
         let replica = current.of_partition(self.partition).and_then(|group| group.replica.as_ref());
         let is_same_replica = replica.is_some_and(|replica| Arc::ptr_eq(&replica.gate, gate));
 
-        !is_same_replica || gate.applied().get() == 0 || gate.generation() != part.generation
+        !is_same_replica || !gate.has_applied(&self.ticket) || gate.generation() != part.generation
     }
 }

@@ -7,17 +7,20 @@ use bytes::Bytes;
 use futures_util::future::{FutureExt, OptionFuture};
 use kvcore::partition::transaction::{Holder, Lock};
 use kvcore::read_gate::{ReadGate, ReadTicket};
+use kvcore::routing::rounds::WaitingRead;
 use kvcore::transaction::runtime::{Observation, Runtime};
 use kvcore::transaction::serve::{Cached, Found, Query, Replica, Store};
 use kvcore::write_delay::WriteDelay;
-use kvcore::{Event, Faults, Generation, Level, Rejection, Time};
+use kvcore::{Event, Faults, Generation, Level, Rejection, Reply, Time};
 use metrics::counter;
 use placement::PartitionId;
 use serde::de::DeserializeOwned;
 use storage::{CacheLookup, ReadPoint, decode_system_row};
 use tokio::sync::oneshot;
+use tokio::time::timeout_at;
 
 use super::store::LocalStore;
+use crate::core_handle::ReplyTo;
 use crate::core_handle::recoveries::Recovery;
 use crate::runtime::clock;
 
@@ -68,8 +71,7 @@ impl Runtime for LocalStore {
             Observation::DelayingRead => contended("delay"),
             Observation::LockingRead => contended("lock"),
             Observation::Read { keys, is_leased } => {
-                let path = if is_leased { &self.counters.lease } else { &self.counters.round };
-                path.increment(keys as u64);
+                self.counters.linearizable(is_leased).increment(keys as u64);
             }
             Observation::LockWait => self.counters.lock_waits.increment(1),
             Observation::PassesCompared { are_equal: true }
@@ -95,16 +97,36 @@ impl Store for LocalStore {
         Ok(self.replica(partition).ok_or_else(no_replica)?.gate)
     }
 
-    fn begin_lease_read(&self, gate: &ReadGate, partition: PartitionId) -> Option<ReadTicket> {
-        LocalStore::begin_lease_read(self, gate, partition)
+    fn has_leases(&self) -> bool {
+        self.view.with(|view| view.is_some_and(|view| view.state.settings.read_leases))
     }
 
-    async fn confirm_leadership(
+    fn queue_for_round(&self, read: WaitingRead) {
+        // If the node is stopping, the read falls back to the core.
+        let _ = self.rounds.send(read);
+    }
+
+    fn begin_lease_read(&self, gate: &ReadGate, partition: PartitionId) -> Option<ReadTicket> {
+        let ticket = gate.begin_read(clock::now(), self.view.scaled(self.renew_within))?;
+        if ticket.renew {
+            self.core.try_deliver(Event::RenewLease { partition });
+        }
+        Some(ticket)
+    }
+
+    async fn confirm_in_core(
         &self,
         partition: PartitionId,
         deadline: Instant,
     ) -> Result<(), Rejection> {
-        LocalStore::confirm_leadership(self, partition, deadline).await
+        let (reply, receiver) = ReplyTo::task(None);
+        self.core.read(partition, reply);
+        match timeout_at(deadline.into(), receiver).await {
+            Ok(Ok((Reply::Readable, _))) => Ok(()),
+            Ok(Ok((reply, _))) => Err(reply.into_rejection()),
+            Ok(Err(_stopped)) => Err(Rejection::ShuttingDown),
+            Err(_elapsed) => Err(Rejection::DeadlineExceeded),
+        }
     }
 
     async fn commit_tick(

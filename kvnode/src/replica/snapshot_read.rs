@@ -16,7 +16,7 @@ use kvcore::transaction::serve::{
 };
 use kvcore::write_delay::WriteDelay;
 use kvcore::{Generation, GroupId, Overload, Rejection};
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 use storage::{CacheLookup, ReadPoint, StorageError, decode_system_row};
 use tokio::time::timeout_at;
 
@@ -29,20 +29,22 @@ use crate::runtime::clock;
 const SMALL_BYTES_MAX: usize = 1 << 20;
 
 impl LocalStore {
-    /// Reads keys of a partition that this node leads.
+    /// Reads keys of a partition that this node leads, for the node `from`.
     pub async fn read_snapshot(
         &self,
+        from: NodeId,
         partition: PartitionId,
         request: SnapshotRequest,
         deadline: Instant,
     ) -> Result<SnapshotResponse, Rejection> {
         let limit = SharedLimit::of([&request]);
-        self.read_filtered(partition, (request, |_| true), &limit, deadline).await
+        self.read_filtered((from, partition), (request, |_| true), &limit, deadline).await
     }
 
     /// Calls [`LocalStore::read_snapshot`] for several partitions concurrently, and pools their limits.
     pub async fn read_snapshots(
         &self,
+        from: NodeId,
         requests: Vec<(PartitionId, SnapshotRequest)>,
         deadline: Instant,
     ) -> Result<Vec<Result<SnapshotResponse, Rejection>>, Rejection> {
@@ -51,7 +53,7 @@ impl LocalStore {
         }
         let limit = SharedLimit::of(requests.iter().map(|(_, request)| request));
         let read = |(partition, request)| {
-            self.read_filtered(partition, (request, |_| true), &limit, deadline)
+            self.read_filtered((from, partition), (request, |_| true), &limit, deadline)
         };
         Ok(match <[_; 1]>::try_from(requests) {
             // Most batches of a small transaction have one request, which needs no allocated future.
@@ -67,16 +69,20 @@ impl LocalStore {
     /// Like [`LocalStore::read_snapshot`], but omits the values that the filter rejects.
     pub(super) async fn read_filtered(
         &self,
-        partition: PartitionId,
+        (from, partition): (NodeId, PartitionId),
         (request, filter): (SnapshotRequest, Filter),
         limit: &SharedLimit,
         deadline: Instant,
     ) -> Result<SnapshotResponse, Rejection> {
         self.check_keys(partition, &request.keys)?;
         let replica = self.replica_to_read(partition, &request.keys[0].key)?;
+        let ticket = request
+            .confirmation
+            .and_then(|it| serve::begin_forwarded_read(self, partition, from, Some(it)));
         let request = Arc::new(request);
         let response =
-            serve::read_snapshot(self, partition, (&request, filter), limit, deadline).await?;
+            serve::read_snapshot(self, (partition, ticket), (&request, filter), limit, deadline)
+                .await?;
         if let SnapshotResponse::Read(read) = &response {
             self.count_reads(&replica, &request.keys, &read.keys);
         }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::partition::{Command, WriteOutcome};
-use kvcore::read_gate::{ReadGate, ReadTicket};
+use kvcore::routing::rounds::WaitingRead;
 use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Rejection, Reply};
 use placement::{NodeId, PartitionId};
 use storage::{CacheLookup, Database, ReadPoint, StorageError, chain};
@@ -33,7 +33,6 @@ use crate::observability::clients::ClientActivity;
 use crate::observability::hot_keys::HotKeys;
 use crate::rate_limits::{Limiter, RatesByPrefix};
 use crate::rpc::timings::WriteTimings;
-use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
 use crate::storage_quotas::StorageQuotas;
 use crate::transport::Responder;
@@ -72,6 +71,8 @@ pub(crate) struct LocalStore {
     pub scripts: Scripts,
     pub recoveries: Recoveries,
     pub home_queries: mpsc::Sender<HomeQuery>,
+    /// The reads that wait for a majority to confirm their leader.
+    pub rounds: mpsc::UnboundedSender<WaitingRead>,
     /// Set during shutdown. The node then rejects client reads and writes.
     pub closing: Arc<AtomicBool>,
 }
@@ -270,36 +271,6 @@ impl LocalStore {
         // A replica that is waiting for its first snapshot has applied nothing and cannot serve
         // reads.
         (replica.gate.applied().get() > 0).then(|| replica.clone())
-    }
-
-    /// Starts a read if the lease is valid, and requests a renewal if the lease expires soon.
-    pub(crate) fn begin_lease_read(
-        &self,
-        gate: &ReadGate,
-        partition: PartitionId,
-    ) -> Option<ReadTicket> {
-        let ticket = gate.begin_read(clock::now(), self.view.scaled(self.renew_within))?;
-        if ticket.renew {
-            self.core.try_deliver(Event::RenewLease { partition });
-        }
-        Some(ticket)
-    }
-
-    /// Waits until the core confirms that this replica is the leader and has applied everything
-    /// committed before this call.
-    pub(crate) async fn confirm_leadership(
-        &self,
-        partition: PartitionId,
-        deadline: Instant,
-    ) -> Result<(), Rejection> {
-        let (reply, receiver) = ReplyTo::task(None);
-        self.core.read(partition, reply);
-        match timeout_at(deadline.into(), receiver).await {
-            Ok(Ok((Reply::Readable, _))) => Ok(()),
-            Ok(Ok((reply, _))) => Err(reply.into_rejection()),
-            Ok(Err(_stopped)) => Err(Rejection::ShuttingDown),
-            Err(_elapsed) => Err(Rejection::DeadlineExceeded),
-        }
     }
 
     /// Whether the replica and its generation are still current. Call it after a read, because the

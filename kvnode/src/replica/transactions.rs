@@ -23,6 +23,8 @@ use bytes::Bytes;
 use kvapi::Consistency;
 use kvcore::partition::transaction::{Failure, TransactionId, TransactionOutcome};
 use kvcore::partition::{Command, Record, StoredResult, Write, WriteOutcome, WriteResult};
+use kvcore::read_gate::ReadTicket;
+use kvcore::transaction::serve;
 use kvcore::{Level, Rejection, Reply};
 use kvredis::Context;
 use kvredis::multi::tag_of;
@@ -61,10 +63,11 @@ struct Prepared {
 }
 
 impl LocalStore {
-    /// Runs a transaction, if this node leads the partition.
+    /// Runs a transaction, if this node leads the partition. All its reads share one ticket, which it gets
+    /// before it is queued, so that no round waits for a majority twice.
     pub async fn transact(
         &self,
-        partition: PartitionId,
+        (partition, ticket): (PartitionId, Option<ReadTicket>),
         transaction: Transaction,
         deadline: Instant,
     ) -> Result<Verdict, Rejection> {
@@ -73,14 +76,14 @@ impl LocalStore {
         if key_partition.ok_or(Rejection::NotInitialised)? != partition {
             return Err(Rejection::Malformed);
         }
-        if !self.groups.load().of_partition(partition).is_some_and(|group| group.is_leader) {
-            // Go through the core, so that the rejection names the leader.
-            self.confirm_leadership(partition, deadline).await?;
-        }
+        let ticket = match ticket {
+            Some(ticket) => ticket,
+            None => serve::begin_read(self, partition, deadline).await?,
+        };
         let tag = tag_of(anchor);
         let (reply, verdict) = oneshot::channel();
         let memory = self.transactions.admit(partition, transaction.size(), deadline).await?;
-        if self.transactions.push(&tag, transaction, deadline, reply, memory) {
+        if self.transactions.push(&tag, (transaction, ticket), deadline, reply, memory) {
             tokio::spawn(self.clone().drive(partition, tag));
         }
         let verdict = timeout_at(deadline.into(), verdict).await;
@@ -133,11 +136,13 @@ impl LocalStore {
         let permit = self.transactions.thread().await;
 
         waiting.retain(QueuedTransaction::is_awaited);
+        let ticket = waiting.iter().map(|it| it.ticket).max_by_key(ReadTicket::index);
         let read_bytes_max = allowance.read_bytes;
         let store = self.clone();
         let runtime = Handle::current();
         let prepare = move || {
-            let read = |key: &Bytes| store.read_blocking(&runtime, partition, key, deadline);
+            let read =
+                |key: &Bytes| store.read_blocking(&runtime, (partition, ticket), key, deadline);
             store.prepare(partition, waiting, interpreter, read_bytes_max, read)
         };
         let Prepared { ran, batch, locked, mut rest } =
@@ -285,19 +290,19 @@ impl LocalStore {
     fn read_blocking(
         &self,
         runtime: &Handle,
-        partition: PartitionId,
+        (partition, ticket): (PartitionId, Option<ReadTicket>),
         key: &Bytes,
         deadline: Instant,
     ) -> Result<Option<Record>, Rejection> {
         let consistency = Consistency::Linearizable;
-        let stored = self.read_fast(partition, key, consistency).unwrap_or_else(|| {
+        let stored = self.read_fast((partition, ticket), key, consistency).unwrap_or_else(|| {
             let deadline = deadline.min(Instant::now() + self.view.scaled(CONFIRM_TIME_MAX));
             // Unlike `block_on`, a task does not panic if the runtime stops.
             let store = self.clone();
             let key = key.clone();
             let (sender, receiver) = mpsc::channel();
             runtime.spawn(async move {
-                sender.send(store.read_unless_locked(partition, &key, deadline).await)
+                sender.send(store.read_unless_locked((partition, ticket), &key, deadline).await)
             });
             receiver.recv().unwrap_or(Err(Rejection::ShuttingDown))
         });

@@ -211,7 +211,10 @@ impl Router {
                 None if self.store.replica(partition).is_none() => {
                     return Err(self.no_replica_error(partition));
                 }
-                None => serve::read_index(&self.store, partition, deadline).await.ok(),
+                None => {
+                    let ticket = serve::begin_read(&self.store, partition, deadline).await;
+                    ticket.ok().map(|ticket| ticket.index())
+                }
             };
             if let Some(index) = index {
                 return Ok(index);

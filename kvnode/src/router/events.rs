@@ -161,12 +161,12 @@ impl Router {
     ) -> Option<Option<Record>> {
         let consistency = Consistency::Stale;
         let stored = if node == self.node.id() {
-            match self.store.read_fast(partition, key, consistency) {
+            match self.store.read_fast((partition, None), key, consistency) {
                 Some(stored) => stored,
-                None => self.store.read(partition, key, consistency, deadline).await,
+                None => self.store.read((partition, None), key, consistency, deadline).await,
             }
         } else {
-            let request = Read { partition, key: key.clone(), consistency }.to_peer();
+            let request = Read { partition, key: key.clone(), consistency, ticket: None }.to_peer();
             Read::from_peer(self.peers.call(node, request, deadline).await.ok()?)
         };
         stored.ok()?.record.map(Record::decode).transpose().ok()

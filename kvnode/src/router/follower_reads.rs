@@ -42,7 +42,9 @@ impl Reader for Router {
         partition: PartitionId,
         deadline: Instant,
     ) -> Option<LogIndex> {
-        match self.peers.call(leader, PeerRequest::ReadIndex { partition }, deadline).await {
+        let request =
+            self.with_confirmations(PeerRequest::ReadIndex { partition, confirmation: None });
+        match self.peers.call(leader, request, deadline).await {
             Ok(PeerResponse::ReadIndex(index)) => Some(index),
             Ok(_) | Err(_) => None,
         }
@@ -63,7 +65,12 @@ impl Reader for Router {
         key: &Bytes,
         deadline: Instant,
     ) -> ReadResult<RequestError> {
-        let request = Read { partition, key: key.clone(), consistency: Consistency::Linearizable };
+        let request = Read {
+            partition,
+            key: key.clone(),
+            consistency: Consistency::Linearizable,
+            ticket: None,
+        };
         let options = RequestOptions { direct: false, deadline };
         let (response, node) =
             self.route(GroupId::of_partition(partition), request, options).await?;

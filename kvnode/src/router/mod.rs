@@ -26,6 +26,7 @@ mod partial_reads;
 mod quotas;
 mod read_only;
 mod request;
+mod rounds;
 mod route;
 mod scan;
 mod snapshots;
@@ -47,9 +48,11 @@ use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::readiness::{self, LocalGroup};
 use kvcore::health::Sickness;
 use kvcore::partition::{Command, Record, WriteOutcome};
+use kvcore::read_gate::ReadTicket;
 use kvcore::routing::Ticket as _;
 use kvcore::routing::reads::{self, ReadResult};
 use kvcore::settings::ELECTION_TIMEOUT;
+use kvcore::transaction::serve;
 use kvcore::{GroupId, LogIndex};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Placement};
 use tokio::sync::Semaphore;
@@ -213,20 +216,31 @@ impl Router {
     ) -> Result<Served<Option<Record>>, RequestError> {
         check_key(&key)?;
         let partition = self.partition_of(&key)?;
-        let (stored, node) = match self.read_local(partition, &key, consistency, options).await {
-            Some(stored) => (stored, self.node.id()),
-            None if !options.direct && consistency == Consistency::Linearizable => {
-                // Box the slow paths, to keep the future small for reads served from memory.
+        let ticket = match consistency {
+            Consistency::Linearizable => {
                 let _working = self.ticket.working();
-                let (record, node) =
-                    Box::pin(reads::read(self, partition, &key, options.deadline)).await?;
-                (ReadResponse { record, staleness_ms: None }, node)
+                serve::try_begin_read(&self.store, partition, options.deadline).await
             }
-            None => {
-                let request = Read { partition, key, consistency };
-                Box::pin(self.route(GroupId::of_partition(partition), request, options)).await?
-            }
+            Consistency::Stale => None,
         };
+
+        let may_share =
+            !options.direct && consistency == Consistency::Linearizable && ticket.is_none();
+        let (stored, node) =
+            match self.read_local((partition, ticket), &key, consistency, options).await {
+                Some(stored) => (stored, self.node.id()),
+                None if may_share => {
+                    // Box the slow paths, to keep the future small for reads served from memory.
+                    let _working = self.ticket.working();
+                    let (record, node) =
+                        Box::pin(reads::read(self, partition, &key, options.deadline)).await?;
+                    (ReadResponse { record, staleness_ms: None }, node)
+                }
+                None => {
+                    let request = Read { partition, key, consistency, ticket };
+                    Box::pin(self.route(GroupId::of_partition(partition), request, options)).await?
+                }
+            };
         let ReadResponse { record, staleness_ms } = stored;
         let record = record.map(Record::decode).transpose();
         let record = record.map_err(|error| RequestError::Storage { reason: error.to_string() })?;
@@ -369,11 +383,11 @@ impl Router {
         self.route_counts.time(lookup).ok_or(RequestError::NotInitialised)
     }
 
-    /// Tries to serve a read locally: a linearizable read from memory under the lease, or a stale
+    /// Tries to serve a read locally: a linearizable read with a ticket from memory, or a stale
     /// read.
     async fn read_local(
         &self,
-        partition: PartitionId,
+        (partition, ticket): (PartitionId, Option<ReadTicket>),
         key: &Bytes,
         consistency: Consistency,
         options: RequestOptions,
@@ -381,15 +395,17 @@ impl Router {
         if consistency == Consistency::Stale && self.store.is_sick() {
             return None;
         }
-        let response = match (self.store.read_fast(partition, key, consistency), consistency) {
-            (Some(response), _) => response,
-            // The value is not in memory, but the local disk is still closer than another node.
-            (None, Consistency::Stale) => {
-                let _working = self.ticket.working();
-                Box::pin(self.store.read(partition, key, consistency, options.deadline)).await
-            }
-            (None, Consistency::Linearizable) => return None,
-        };
+        let response =
+            match (self.store.read_fast((partition, ticket), key, consistency), consistency) {
+                (Some(response), _) => response,
+                // The value is not in memory, but the local disk is still closer than another node.
+                (None, Consistency::Stale) => {
+                    let _working = self.ticket.working();
+                    Box::pin(self.store.read((partition, None), key, consistency, options.deadline))
+                        .await
+                }
+                (None, Consistency::Linearizable) => return None,
+            };
         response.ok()
     }
 

@@ -238,7 +238,7 @@ impl Router {
         }
         let deadline = Instant::now() + self.node.view().scaled(timeout);
         match node == self.node.id() {
-            true => serve::read_index(&self.store, partition, deadline).await.is_ok(),
+            true => serve::begin_read(&self.store, partition, deadline).await.is_ok(),
             false => self.read_index(node, partition, deadline).await.is_some(),
         }
     }

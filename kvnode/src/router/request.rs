@@ -6,6 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::partition::Command;
+use kvcore::read_gate::ReadTicket;
 use kvcore::routing::Policy;
 use kvcore::{GroupId, Rejection};
 use placement::{NodeId, PartitionId};
@@ -81,6 +82,8 @@ pub(super) struct Read {
     pub partition: PartitionId,
     pub key: Bytes,
     pub consistency: Consistency,
+    /// Set if the read has already begun on the local replica.
+    pub ticket: Option<ReadTicket>,
 }
 
 impl Request for Read {
@@ -98,12 +101,12 @@ impl Request for Read {
         store: &LocalStore,
         deadline: Instant,
     ) -> Result<ReadResponse, Rejection> {
-        store.read(self.partition, &self.key, self.consistency, deadline).await
+        store.read((self.partition, self.ticket), &self.key, self.consistency, deadline).await
     }
 
     fn to_peer(self) -> PeerRequest {
-        let Self { partition, key, consistency } = self;
-        PeerRequest::Read { partition, key, consistency }
+        let Self { partition, key, consistency, ticket: _ } = self;
+        PeerRequest::Read { partition, key, consistency, confirmation: None }
     }
 
     fn from_peer(response: PeerResponse) -> Result<ReadResponse, Rejection> {

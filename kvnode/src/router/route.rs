@@ -51,7 +51,7 @@ impl Router {
             return Ok(request.clone().execute(&self.store, deadline).await);
         }
 
-        let message = request.clone().to_peer();
+        let message = self.with_confirmations(request.clone().to_peer());
         let response = match unbudgeted.filter(|_| policy.bytes >= LARGE_REQUEST_BYTES) {
             Some(partition) => Box::pin(self.forward_large(to, partition, message, deadline)).await,
             None => self.peers.call(to, message, deadline).await,

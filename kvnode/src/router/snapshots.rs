@@ -44,7 +44,7 @@ impl Request for ReadSnapshot {
         store: &LocalStore,
         deadline: Instant,
     ) -> Result<SnapshotResponse, Rejection> {
-        store.read_snapshot(self.partition, self.request, deadline).await
+        store.read_snapshot(store.node, self.partition, self.request, deadline).await
     }
 
     fn to_peer(self) -> PeerRequest {
@@ -202,9 +202,12 @@ impl Router {
         let _timer = Timer::start(Phase::Reading);
         if node == self.node.id() {
             // Boxed to keep the futures for the other nodes small.
-            return Box::pin(self.store.read_snapshots(batch, deadline)).await.unwrap_or_default();
+            return Box::pin(self.store.read_snapshots(node, batch, deadline))
+                .await
+                .unwrap_or_default();
         }
-        match self.peers.call(node, PeerRequest::ReadSnapshots(batch), deadline).await {
+        let request = self.with_confirmations(PeerRequest::ReadSnapshots(batch));
+        match self.peers.call(node, request, deadline).await {
             Ok(PeerResponse::Snapshots(results)) => return results,
             Err(CallError::Lost | CallError::Deadline) => self.unresponsive.add(node),
             Ok(_) | Err(CallError::NotSent(_)) => {}

@@ -198,6 +198,7 @@ async fn setup(scripts: [Script; 3]) -> Setup {
     let store = LocalStore {
         recoveries: crate::core_handle::recoveries::Recoveries::new().0,
         home_queries: tokio::sync::mpsc::channel(1).0,
+        rounds: tokio::sync::mpsc::unbounded_channel().0,
         clock: Arc::default(),
         node: local.id(),
         view: local.view().clone(),

@@ -34,12 +34,12 @@ impl Request for Transact {
     }
 
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Verdict, Rejection> {
-        store.transact(self.partition, *self.transaction, deadline).await
+        store.transact((self.partition, None), *self.transaction, deadline).await
     }
 
     fn to_peer(self) -> PeerRequest {
         let Self { partition, transaction } = self;
-        PeerRequest::Transact { partition, transaction }
+        PeerRequest::Transact { partition, transaction, confirmation: None }
     }
 
     fn from_peer(response: PeerResponse) -> Result<Verdict, Rejection> {

@@ -15,8 +15,10 @@ use kvcore::listing::{ForwardRange, KeyRange, ScanResult};
 use kvcore::log_summary::Anchor;
 use kvcore::partition::transaction::{CutId, Holder, TransactionId};
 use kvcore::partition::{Command, Prefixes, RecordLocation, WriteOutcome};
+use kvcore::quorum::LeaderConfirmation;
 use kvcore::rebuild::{Discard, RowQuery, SourcePage};
 use kvcore::report::NodeReport;
+use kvcore::routing::rounds::Confirmations;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::watch::events::{Confirmation, EventCursor, EventsFound, Retention};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Overload, Rejection, Revision, SnapshotId};
@@ -54,6 +56,9 @@ pub enum PeerRequest {
         partition: PartitionId,
         key: Bytes,
         consistency: Consistency,
+        /// The sender's confirmation of the leader.
+        #[serde(with = "kvcore::codec::Since::<19>")]
+        confirmation: Option<LeaderConfirmation>,
     },
     /// Return the receiver's identity.
     Identify,
@@ -118,7 +123,12 @@ pub enum PeerRequest {
     /// Return the applied index of the receiver, which must lead the partition. A replica that has
     /// applied this index has everything that was committed when the request was sent. Since
     /// feature level 4.
-    ReadIndex { partition: PartitionId },
+    ReadIndex {
+        partition: PartitionId,
+        /// The sender's confirmation of the leader.
+        #[serde(with = "kvcore::codec::Since::<19>")]
+        confirmation: Option<LeaderConfirmation>,
+    },
     /// Return the sender's shares of the rate limits. The receiver must lead group 0. Since feature
     /// level 4.
     RateShares {
@@ -145,6 +155,9 @@ pub enum PeerRequest {
         /// The tag's partition according to the sender's ring.
         partition: PartitionId,
         transaction: Box<Transaction>,
+        /// The sender's confirmation of the leader.
+        #[serde(with = "kvcore::codec::Since::<19>")]
+        confirmation: Option<LeaderConfirmation>,
     },
     /// Return a script from the receiver's cache. Since feature level 11.
     FindScript(ScriptId),
@@ -195,6 +208,8 @@ pub enum PeerRequest {
     DiscardUnreadable(Discard),
     /// Return whether an idempotency record exists. The receiver must lead the partition. Since feature level 18.
     FindRecord { partition: PartitionId, location: RecordLocation },
+    /// Return which leader each of the receiver's replicas follows. Since feature level 19.
+    ConfirmLeaders { partitions: Vec<PartitionId> },
 }
 
 /// The response to a [`PeerRequest`].
@@ -296,6 +311,8 @@ pub enum PeerResponse {
     Rows(Option<Box<SourcePage>>),
     /// Whether the idempotency record exists. Since feature level 18.
     RecordFound(bool),
+    /// One item for each requested partition. Since feature level 19.
+    LeadersConfirmed(Confirmations),
 }
 
 /// A node's identity.
@@ -308,6 +325,23 @@ pub struct Identity {
 }
 
 impl PeerRequest {
+    /// Adds the sender's confirmations to a request that reads on a leader.
+    pub fn confirm_leaders(&mut self, confirm: impl Fn(PartitionId) -> Option<LeaderConfirmation>) {
+        if let Self::Read {
+            partition, consistency: Consistency::Linearizable, confirmation, ..
+        }
+        | Self::ReadIndex { partition, confirmation }
+        | Self::Transact { partition, confirmation, .. }
+        | Self::ReadSnapshot { partition, request: SnapshotRequest { confirmation, .. } } = self
+        {
+            *confirmation = confirm(*partition);
+        } else if let Self::ReadSnapshots(requests) = self {
+            for (partition, request) in requests {
+                request.confirmation = confirm(*partition);
+            }
+        }
+    }
+
     /// Returns the approximate size in memory and on the wire. Used only for limits.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -315,9 +349,9 @@ impl PeerRequest {
         OVERHEAD
             + match self {
                 Self::Write { partition: _, command } => command.size(),
-                Self::Read { partition: _, key, consistency: _ }
+                Self::Read { partition: _, key, .. }
                 | Self::ReadExcerpt { partition: _, key, wanted: _ } => key.len(),
-                Self::Transact { partition: _, transaction } => transaction.size(),
+                Self::Transact { transaction, .. } => transaction.size(),
                 Self::ReadPart { partition: _, key, read } => key.len() + read.size(),
                 Self::Diagnose(query) => query.size(),
                 Self::ReadRows { partition: _, query: RowQuery { range, .. } } => {
@@ -356,6 +390,7 @@ impl PeerRequest {
                 Self::RecoverGroup0 { evicted } => 16 * evicted.len(),
                 Self::ReplaceData { partitions }
                 | Self::FindLeaders { partitions }
+                | Self::ConfirmLeaders { partitions }
                 | Self::ResumeWrites { partitions, reader: _ } => 4 * partitions.len(),
                 Self::Scan { partitions, range } => 4 * partitions.len() + range.size(),
                 Self::ScanRange { partitions, range } => 4 * partitions.len() + range.size(),
@@ -468,6 +503,7 @@ impl PeerResponse {
                     found.size() + 28 * anchors.len() + 8 * confirmations.len()
                 }
                 Self::Leaders(partitions) => 4 * partitions.len(),
+                Self::LeadersConfirmed(confirmations) => size_of_val(&confirmations[..]),
                 Self::Retention(retention) => {
                     retention.log.as_ref().map_or(0, |it| size_of_val(&it.term_ranges[..]))
                 }

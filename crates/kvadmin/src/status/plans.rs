@@ -277,5 +277,6 @@ pub fn settings(settings: &cluster::ClusterSettings) -> ClusterSettings {
         scrub_every_ms: millis(settings.scrub_every()),
         election_timeout_ms: millis(Some(settings.election_timeout())),
         redis_databases: settings.redis_databases,
+        read_leases: settings.read_leases,
     }
 }

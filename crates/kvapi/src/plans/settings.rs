@@ -28,6 +28,9 @@ pub struct ClusterSettings {
     /// Whether Redis clients can select the databases 1 to 15.
     #[serde(default)]
     pub redis_databases: bool,
+    /// Whether leaders serve linearizable reads under a lease, without asking a majority.
+    #[serde(default)]
+    pub read_leases: bool,
 }
 
 /// The body of `POST /v1/admin/settings`. Omitted settings are unchanged.
@@ -67,4 +70,8 @@ pub struct SettingsRequest {
     /// Enable the Redis databases 1 to 15, permanently. No key may start with `redis-db/N/` yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub enable_redis_databases: bool,
+    /// Serve linearizable reads under a lease, which saves a round trip. Enable it only if no
+    /// machine is ever paused together with its clocks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub read_leases: Option<bool>,
 }

@@ -63,6 +63,9 @@ pub struct ClusterSettings {
     /// Whether Redis clients can select the databases 1 to 15.
     #[serde(with = "Since::<11>")]
     pub redis_databases: bool,
+    /// Whether leaders serve linearizable reads under a lease, which trusts the monotonic clocks.
+    #[serde(with = "Since::<19>")]
+    pub read_leases: bool,
 }
 
 /// The transfer rate limit without a pacer: a fifth of what one core can send, checksum and
@@ -96,6 +99,7 @@ impl ClusterSettings {
             scrub_every_ms: None,
             election_timeout_ms: None,
             redis_databases: false,
+            read_leases: false,
         }
     }
 
@@ -166,13 +170,17 @@ pub struct SettingsChange {
     /// Whether to enable the Redis databases 1 to 15. They cannot be disabled again.
     #[serde(with = "Since::<11>")]
     pub enable_redis_databases: bool,
+    #[serde(with = "Since::<19>")]
+    pub read_leases: Option<bool>,
 }
 
 impl SettingsChange {
     /// Returns the feature level that the change requires.
     #[must_use]
     pub fn since(&self) -> Level {
-        if self.enable_redis_databases {
+        if self.read_leases.is_some() {
+            Level::CONFIRMED_READS
+        } else if self.enable_redis_databases {
             Level::REDIS_DATABASES
         } else if self.election_timeout_ms.is_some() {
             Level::CONFIGURABLE_ELECTION_TIMEOUT
@@ -198,6 +206,7 @@ impl ClusterSettings {
             scrub_every_ms,
             election_timeout_ms,
             enable_redis_databases,
+            read_leases,
         } = change;
         self.transfer.bytes_per_second =
             copy_bytes_per_second.unwrap_or(self.transfer.bytes_per_second);
@@ -209,5 +218,6 @@ impl ClusterSettings {
         self.scrub_every_ms = scrub_every_ms.or(self.scrub_every_ms);
         self.election_timeout_ms = election_timeout_ms.or(self.election_timeout_ms);
         self.redis_databases |= enable_redis_databases;
+        self.read_leases = read_leases.unwrap_or(self.read_leases);
     }
 }

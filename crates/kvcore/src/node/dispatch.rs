@@ -40,9 +40,6 @@ impl<R> Parts<R> {
                     None => turn.reply(reply, turn.no_replica()),
                 }
             }
-            Event::ConfirmSleeping { shard: _, reply } => {
-                self.shard.host.confirm_sleeping(reply, turn)
-            }
             Event::AnnounceCommit { partition } => {
                 if let Some(replica) = self.touch(GroupId::of_partition(partition)) {
                     replica.announce_commit();

@@ -52,7 +52,7 @@ impl Shards {
             | Event::RebuildEnded { group, .. }
             | Event::ReplaceData { group } => self.of(group),
             Event::Synced { sync } => self.of_sync(sync),
-            Event::ConfirmSleeping { shard, .. } | Event::ShardMessage { shard, .. } => shard,
+            Event::ShardMessage { shard, .. } => shard,
             Event::Cluster { .. }
             | Event::AdoptView(_)
             | Event::RecoverGroup0 { .. }

@@ -169,6 +169,7 @@ fn a_follower_rejects_writes_and_returns_the_leader() {
 #[test]
 fn a_read_is_confirmed_by_a_round_and_the_round_opens_the_gate() {
     let (mut trio, leader) = with_leader(0);
+    reads::set_leases(&mut trio, true);
     let margin = Duration::from_millis(100);
     assert!(trio.gate(leader, group()).begin_read(trio.now, margin).is_none(), "no lease yet");
     let reply = trio.request(leader, |reply| Event::Read { partition: PARTITION, reply });
@@ -607,7 +608,7 @@ fn a_scrub_detects_a_lost_record_and_the_next_leader_still_reports_it() {
     // This harness transfers no snapshots, so the replica stays out of service.
     let is_closed = |trio: &Trio| {
         let summary = trio.summary(wrong, group())?;
-        (summary.is_damaged && trio.gate(wrong, group()).read_index().is_none()).then_some(())
+        (summary.is_damaged && trio.gate(wrong, group()).applied().get() == 0).then_some(())
     };
     trio.run_until("the outvoted replica to stop", is_closed);
     (0..10).for_each(|_| trio.step());

@@ -47,7 +47,7 @@ pub trait Reader: Network<Error: Clone> {
     /// Returns the applied index of the local replica.
     fn applied(&self, partition: PartitionId) -> Option<LogIndex>;
 
-    /// Calls [`serve::read_index`](crate::transaction::serve::read_index) on the leader.
+    /// [Begins a read](crate::transaction::serve::begin_read) on the leader, and returns its index.
     fn read_index(
         &self,
         leader: NodeId,
@@ -76,7 +76,7 @@ pub trait Reader: Network<Error: Clone> {
     fn shared_indexes(&self) -> &impl SharedCalls<(PartitionId, NodeId), Option<LogIndex>>;
 }
 
-/// Performs a linearizable read that this node cannot serve from memory under a lease.
+/// Performs a linearizable read that this node has not confirmed as the leader.
 pub async fn read<R: Reader>(
     reader: &R,
     partition: PartitionId,

@@ -19,6 +19,7 @@ use crate::codec::{self, Since};
 use crate::ids::LogIndex;
 use crate::partition::transaction::{Failure, Holder, Lock, TransactionId, Verdict};
 use crate::partition::{Action, ClockOffset, RecordHead, Write, WriteResult};
+use crate::quorum::LeaderConfirmation;
 pub use crate::write_delay::ReaderId;
 
 /// Returns whether a read of one key must wait for a lock that it has found.
@@ -54,6 +55,9 @@ pub struct SnapshotRequest {
     /// What the last pass has found, if [`SnapshotResponse::Unchanged`] would be enough.
     #[serde(with = "Since::<16>")]
     pub known: Option<KnownState>,
+    /// The sender's confirmation of the leader, sampled for this attempt.
+    #[serde(with = "Since::<19>")]
+    pub confirmation: Option<LeaderConfirmation>,
 }
 
 /// The conditions under which a [`SnapshotRead`] would have the same result again.

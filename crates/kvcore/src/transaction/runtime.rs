@@ -45,7 +45,7 @@ pub enum Observation {
     CutDrains,
     /// Read-only mode has to recover a partition's intents.
     ReadOnlyDrains,
-    /// A leader has read keys under its lease, or after confirming its leadership.
+    /// A leader has read keys under its lease, or after a majority has confirmed it.
     Read { keys: usize, is_leased: bool },
     /// A read has passed the locks of uncommitted transactions.
     LockPassed,

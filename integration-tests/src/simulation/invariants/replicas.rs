@@ -295,15 +295,16 @@ impl World {
         })
     }
 
-    /// I8: a leader outside its configuration holds no lease.
+    /// I8: a leader outside its configuration holds no lease, and begins no read.
     fn i8_no_lease_outside(&self, number: usize, summary: &GroupSummary) -> Result<(), Violation> {
         let node = &self.nodes[number];
         let Some(process) = &node.process else { return Ok(()) };
         let Some(gate) = process.gates.get(&summary.group) else { return Ok(()) };
-        if gate.begin_read(node.clock.local(self.now), Duration::ZERO).is_none() {
+        let ticket = gate.begin_read(node.clock.local(self.now), Duration::ZERO);
+        if ticket.is_none() && gate.begin_unconfirmed_read().is_none() {
             return Ok(());
         }
-        let seen = format!("n{number} holds a lease of group {} from outside", summary.group);
+        let seen = format!("n{number} serves reads of group {} from outside", summary.group);
         Err(Violation::new("I8", seen))
     }
 

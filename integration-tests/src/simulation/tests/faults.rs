@@ -11,9 +11,14 @@ use crate::simulation::{Profile, Setup, run};
 const SEEDS_MAX: usize = 100;
 
 /// None of these bugs needs transactions, so a change to that workload must not change the seeds
-/// that detect them.
-fn setup_without_transactions(seed: u64) -> Setup {
-    let setup = Setup::of_seed(seed);
+/// that detect them. Leases are enabled for the bugs that only leases expose.
+fn setup_without_transactions(seed: u64, faults: Faults) -> Setup {
+    let has_leases = faults.lease_from_receipt
+        || faults.lease_after_aborted_transfer
+        || faults.no_vote_rejection_after_restart
+        || faults.tick_bursts
+        || faults.no_lease_check;
+    let setup = Setup { has_leases, ..Setup::of_seed(seed) };
     Setup { profile: Profile { burst_interval: 0..0, ..setup.profile }, ..setup }
 }
 
@@ -27,12 +32,12 @@ fn check(recorded_seed: u64, profile: Option<&str>, faults: Faults, invariant: &
     let other_seeds = (0..).filter(fits).take(SEEDS_MAX).filter(|seed| *seed != recorded_seed);
 
     for seed in std::iter::once(recorded_seed).chain(other_seeds) {
-        let setup = Setup { faults, ..setup_without_transactions(seed) };
+        let setup = Setup { faults, ..setup_without_transactions(seed, faults) };
         let outcome = catch_unwind(AssertUnwindSafe(|| run(setup)));
         let Some(violation) = outcome.ok().and_then(|outcome| outcome.violation) else { continue };
         println!("seed {seed}: {}", violation.to_string().lines().next().unwrap_or_default());
         if violation.invariant == invariant && violation.details.contains(text) {
-            let control = run(setup_without_transactions(seed)).violation;
+            let control = run(setup_without_transactions(seed, faults)).violation;
             assert_eq!(control, None, "seed {seed} also fails without the fault");
             return;
         }
@@ -127,6 +132,12 @@ fn a_leader_that_serves_from_outside_is_noticed() {
 #[test]
 fn a_lease_that_is_not_checked_is_noticed() {
     let faults = Faults { no_lease_check: true, ..Faults::NONE };
+    check(2, None, faults, "I2", "Read(");
+}
+
+#[test]
+fn a_read_that_no_majority_has_confirmed_is_noticed() {
+    let faults = Faults { reads_unconfirmed: true, ..Faults::NONE };
     check(2, None, faults, "I2", "Read(");
 }
 

@@ -31,7 +31,7 @@ fn a_leader_killed_before_its_own_write_is_durable_loses_nothing() {
 
 #[test]
 fn a_paused_leader_serves_nothing_stale_when_it_resumes() {
-    let mut cluster = TestCluster::of(3, 0);
+    let mut cluster = TestCluster::with_leases(3, 0);
     let leader = cluster.leader();
     cluster.write(leader, "k", "old");
     let read = cluster.read(leader);
@@ -70,7 +70,7 @@ fn a_leader_that_reaches_clients_but_no_followers_acknowledges_nothing() {
 /// Returns the response to a write whose leader stays isolated for `isolated_for` after the
 /// failover.
 fn write_to_an_isolated_leader(isolated_for: u64) -> Reply {
-    let mut cluster = TestCluster::of(3, 0);
+    let mut cluster = TestCluster::with_leases(3, 0);
     let leader = cluster.leader();
     cluster.isolate(leader);
     let write = cluster.put(leader, "k", "lost");
@@ -130,7 +130,7 @@ fn a_read_that_arrives_before_the_leader_committed_in_its_term_is_served() {
 
 #[test]
 fn a_transfer_that_times_out_is_aborted_and_disables_the_lease_for_its_term() {
-    let mut cluster = TestCluster::of(3, 0);
+    let mut cluster = TestCluster::with_leases(3, 0);
     let leader = cluster.leader();
     // The timeout follows the latency of this write.
     cluster.write(leader, "k", "before");
@@ -205,7 +205,7 @@ fn a_node_that_hands_over_leads_nothing_soon_after() {
 
 #[test]
 fn a_restarted_voter_neither_votes_nor_campaigns_for_an_election_timeout() {
-    let mut cluster = TestCluster::of(3, 0);
+    let mut cluster = TestCluster::with_leases(3, 0);
     let leader = cluster.leader();
     let followers = cluster.followers();
     let read = cluster.read(leader);

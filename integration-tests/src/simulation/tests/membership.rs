@@ -167,7 +167,7 @@ fn a_leader_outside_its_configuration_serves_nothing_and_transfers_leadership() 
         .wait_until("it to lead from outside", |world| world.leads_from_outside(leaving, group()));
     let write = cluster.put(leaving, "k", "from outside");
     let read = cluster.read(leaving);
-    assert!(!cluster.holds_lease(leaving));
+    assert!(!cluster.begins_reads(leaving));
     assert_matches!(cluster.await_response(write), Reply::Rejected(Rejection::NotLeader { .. }));
     assert_matches!(cluster.await_response(read), Reply::Rejected(Rejection::NotLeader { .. }));
     cluster.wait_within(2 * SECONDS, "a voter to lead", |world| {

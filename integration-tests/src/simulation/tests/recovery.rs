@@ -57,7 +57,7 @@ impl TestCluster {
         assert_eq!(availability(&reports), expected);
     }
 
-    /// Restarts the old majority, and checks that none of its nodes leads or holds a lease.
+    /// Restarts the old majority, and checks that none of its nodes leads or begins a read.
     fn old_majority_returns(&mut self, lost: &[usize]) {
         for node in lost {
             self.start(*node);
@@ -65,7 +65,7 @@ impl TestCluster {
         for _ in 0..100 {
             self.run(SECONDS / 10);
             for node in lost {
-                assert!(!self.holds_lease(*node), "n{node} serves again");
+                assert!(!self.begins_reads(*node), "n{node} serves again");
                 let leads = self
                     .world
                     .summary(*node, group())

@@ -128,6 +128,7 @@ fn every_invariant_holds_in_every_profile() {
         ("patches", counters.patches),
         ("writes in series on several keys", counters.writes_in_multi_key_series),
         ("reads after a round", counters.round_reads),
+        ("requests for confirmations", counters.confirmation_requests),
         ("reads served by followers", counters.follower_reads),
         ("calls that missed their leader", counters.requests_misrouted),
         ("events delivered to watchers", counters.events_delivered),

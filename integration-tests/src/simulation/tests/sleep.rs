@@ -15,7 +15,8 @@ pub fn all_sleep(world: &World) -> bool {
 
 impl TestCluster {
     fn asleep(partition_bits: u8) -> Self {
-        let mut cluster = Self::with(Setup { partition_bits, ..Setup::scripted(1) });
+        let mut cluster =
+            Self::with(Setup { partition_bits, has_leases: true, ..Setup::scripted(1) });
         cluster.write(cluster.leader(), "k", "v");
         cluster.wait_until("all partitions to sleep", all_sleep);
         cluster
@@ -73,26 +74,6 @@ fn replicas_that_are_cut_off_in_their_sleep_know_that_they_are_stale() {
     cluster.run(3 * SECONDS);
     assert!(cluster.staleness_ms(leader) > 2000);
     assert!(cluster.world.leader(group()).is_some_and(|it| it != leader));
-    cluster.heal_and_check();
-}
-
-#[test]
-fn sleeping_partitions_are_confirmed_together_and_only_by_a_quorum() {
-    let mut cluster = TestCluster::asleep(4);
-    let leader = cluster.leader();
-    for is_cut_off in [false, true] {
-        if is_cut_off {
-            cluster.isolate(leader);
-        }
-        cluster.run(50 * MILLIS);
-        let began = cluster.world.now;
-        let confirm =
-            cluster.submit(leader, |reply| kvcore::Event::ConfirmSleeping { shard: 0, reply });
-        assert_eq!(cluster.await_response(confirm), Reply::Done);
-        let took_ms = u128::from((cluster.world.now - began) / MILLIS);
-        assert_eq!(cluster.staleness_ms(leader) <= took_ms + 1, !is_cut_off);
-        assert_eq!(all_sleep(&cluster.world), !is_cut_off);
-    }
     cluster.heal_and_check();
 }
 

@@ -40,6 +40,11 @@ impl TestCluster {
         Self::with(Setup { initial_nodes, spares, ..Setup::scripted(1) })
     }
 
+    /// Like [`TestCluster::of`], with leases enabled.
+    pub fn with_leases(initial_nodes: usize, spares: usize) -> Self {
+        Self::with(Setup { initial_nodes, spares, has_leases: true, ..Setup::scripted(1) })
+    }
+
     pub fn with(setup: Setup) -> Self {
         let mut cluster = Self { world: World::new(setup) };
         let groups: Vec<GroupId> = cluster.world.initial_state.groups().collect();
@@ -244,8 +249,15 @@ impl TestCluster {
         stored(&self.world, node, key)
     }
 
+    /// Returns whether a node would ask its followers to confirm a read.
+    pub fn begins_reads(&self, node: usize) -> bool {
+        let gate = self.world.nodes[node].process.as_ref().and_then(|it| it.gates.get(&group()));
+        gate.is_some_and(|gate| gate.begin_unconfirmed_read().is_some())
+    }
+
     /// Returns whether a node would serve a read under its lease.
     pub fn holds_lease(&self, node: usize) -> bool {
+        assert!(self.world.initial_state.settings.read_leases, "the test has not enabled leases");
         let node = &self.world.nodes[node];
         let Some(process) = &node.process else { return false };
         let local = node.clock.local(self.world.now);

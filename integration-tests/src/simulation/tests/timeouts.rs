@@ -21,7 +21,7 @@ impl TestCluster {
 
     /// Creates three nodes that all use the long timeout.
     fn slow() -> Self {
-        let mut cluster = Self::of(3, 0);
+        let mut cluster = Self::with_leases(3, 0);
         cluster.set_timeout(LONG_MS);
         cluster.run(LONG_MS * MILLIS);
         cluster
@@ -102,7 +102,7 @@ fn a_leader_that_misses_a_shorter_timeout_is_waited_for() {
 
 #[test]
 fn a_lease_is_no_longer_than_a_follower_has_promised() {
-    let mut cluster = TestCluster::of(3, 0);
+    let mut cluster = TestCluster::with_leases(3, 0);
     let (leader, followers) = (cluster.leader(), cluster.followers());
     // This follower cannot persist the longer timeout, so it keeps promising the short one.
     cluster.world.stall(followers[0], 5 * SECONDS);

@@ -1,6 +1,7 @@
 //! Bugs of other systems' transactions, translated into our commands. A scenario that one of our
 //! deliberate bugs breaks is also run with that bug.
 
+mod confirmed_reads;
 mod contention;
 mod pipelines;
 mod routing;

@@ -88,7 +88,8 @@ impl Runtime for Task {
                 Observation::LockWait => &mut counters.read_lock_waits,
                 Observation::ExpiryMet => &mut counters.expiries_met,
                 Observation::Read { is_leased: false, .. } => &mut counters.round_reads,
-                Observation::Retry(_) | Observation::Read { .. } => return,
+                Observation::Read { is_leased: true, .. } => &mut counters.lease_reads,
+                Observation::Retry(_) => return,
             } += 1;
         });
     }

@@ -15,6 +15,7 @@ mod network;
 mod reads;
 mod recovery;
 mod replica;
+mod rounds;
 mod router;
 mod scans;
 mod tasks;

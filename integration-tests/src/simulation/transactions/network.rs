@@ -8,6 +8,7 @@ use bytes::Bytes;
 use kvcore::cluster::ClusterState;
 use kvcore::routing::candidates::AVOIDED_FOR;
 use kvcore::routing::reads::{ReadResult, Reader};
+use kvcore::routing::rounds::WaitingRead;
 use kvcore::routing::shared::{Calls, SharedCalls};
 use kvcore::routing::{Network, RequestOptions};
 use kvcore::transaction::runtime::Runtime;
@@ -15,6 +16,7 @@ use kvcore::transaction::serve::{self, Store};
 use kvcore::{GroupId, LogIndex};
 use parking_lot::Mutex;
 use placement::{NodeId, PartitionId};
+use tokio::sync::mpsc::UnboundedSender;
 
 use super::cluster::Error;
 use super::router::{Call, Served};
@@ -29,6 +31,8 @@ pub(crate) struct Routes {
     unresponsive_since: Mutex<BTreeMap<NodeId, Instant>>,
     reads: Shared<Bytes, ReadResult<Error>>,
     indexes: Shared<(PartitionId, NodeId), Option<LogIndex>>,
+    /// The queue of the task that runs the rounds, while there is one.
+    pub(super) rounds: Mutex<Option<UnboundedSender<WaitingRead>>>,
 }
 
 struct Shared<K, V>(Mutex<Calls<K, V>>);

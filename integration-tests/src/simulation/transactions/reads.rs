@@ -6,7 +6,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use kvcore::GroupId;
 use kvcore::partition::Record;
+use kvcore::read_gate::ReadTicket;
 use kvcore::routing::{RequestOptions, RouteError, reads};
+use kvcore::transaction::runtime::{Observation, Runtime};
 use kvcore::transaction::serve::{self, Cached, Store};
 use placement::PartitionId;
 
@@ -90,7 +92,10 @@ impl Task {
         key: Bytes,
         options: RequestOptions,
     ) -> Result<Option<Bytes>, RouteError<Error>> {
-        if let Some(record) = self.read_from_memory(partition, &key).await {
+        let ticket = serve::try_begin_read(self, partition, options.deadline).await;
+        if ticket.is_some()
+            && let Ok(record) = self.serve_get((partition, ticket), &key, options.deadline).await
+        {
             return Ok(record);
         }
         if !options.direct {
@@ -107,21 +112,35 @@ impl Task {
     /// Serves a read on the node that it was routed to.
     pub(super) async fn serve_get(
         &self,
-        partition: PartitionId,
+        (partition, ticket): (PartitionId, Option<ReadTicket>),
         key: &Bytes,
         deadline: Instant,
     ) -> Result<Option<Bytes>, kvcore::Rejection> {
-        if let Some(record) = self.read_from_memory(partition, key).await {
+        if let Some(ticket) = ticket
+            && let Some(record) = self.read_from_memory(partition, key, ticket).await
+        {
             return Ok(record);
         }
-        serve::read_key(self, partition, key, serve::lock_deadline(self, deadline), deadline).await
+        serve::read_key(
+            self,
+            (partition, ticket),
+            key,
+            serve::lock_deadline(self, deadline),
+            deadline,
+        )
+        .await
     }
 
-    async fn read_from_memory(&self, partition: PartitionId, key: &[u8]) -> Option<Option<Bytes>> {
+    async fn read_from_memory(
+        &self,
+        partition: PartitionId,
+        key: &[u8],
+        ticket: ReadTicket,
+    ) -> Option<Option<Bytes>> {
         let gate = self.gate(partition).ok()?;
-        match serve::read_under_lease(self, &gate, partition, key).await.ok()? {
+        match serve::read_from_memory(self, &gate, partition, key, ticket).await.ok()? {
             Cached::Hit(record) => {
-                self.update(|world| world.counters.lease_reads += 1);
+                self.observe(Observation::Read { keys: 1, is_leased: ticket.is_leased() });
                 Some(record)
             }
             Cached::Miss => None,

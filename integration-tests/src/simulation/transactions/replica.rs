@@ -8,6 +8,7 @@ use bytes::Bytes;
 use kvcore::partition::transaction::{Holder, Intent, Lock};
 use kvcore::partition::{Command, Need, RecordMap, WriteOutcome};
 use kvcore::read_gate::{ReadGate, ReadTicket};
+use kvcore::routing::rounds::WaitingRead;
 use kvcore::transaction::driver::Cluster;
 use kvcore::transaction::runtime::{Runtime, cutoff, timeout_at};
 use kvcore::transaction::serve::{self, Cached, Found, Query, QueryError, Replica, Rows, Store};
@@ -31,19 +32,26 @@ pub(super) struct Snapshot(RecordMap, u64);
 impl Task {
     pub(super) async fn serve(
         &self,
-        partition: PartitionId,
+        (partition, ticket): (PartitionId, Option<ReadTicket>),
         call: Call,
         deadline: Instant,
     ) -> Result<Served, Rejection> {
         Ok(match call {
             Call::Write(command) => Served::Write(self.write(partition, command, deadline).await?),
-            Call::Get(key) => Served::Get(self.serve_get(partition, &key, deadline).await?),
+            Call::Get(key) => {
+                Served::Get(self.serve_get((partition, ticket), &key, deadline).await?)
+            }
             Call::Scan(range) => Served::Scan(self.serve_scan(partition, &range, deadline).await?),
             Call::Snapshot(request) => {
                 let limit = serve::SharedLimit::of([&request]);
                 let request = Arc::new(request);
-                let read =
-                    serve::read_snapshot(self, partition, (&request, |_| true), &limit, deadline);
+                let read = serve::read_snapshot(
+                    self,
+                    (partition, ticket),
+                    (&request, |_| true),
+                    &limit,
+                    deadline,
+                );
                 Served::Snapshot(read.await?)
             }
             Call::ResumeWrites(reader) => {
@@ -53,18 +61,19 @@ impl Task {
             Call::IsUncommitted(holder) => {
                 Served::IsUncommitted(serve::is_uncommitted(self, holder, deadline).await?)
             }
-            Call::ReadIndex => {
-                Served::ReadIndex(match serve::read_index_under_lease(self, partition) {
-                    Some(index) => index,
-                    None => serve::read_index(self, partition, deadline).await?,
-                })
+            Call::ReadIndex => Served::ReadIndex(match ticket {
+                Some(ticket) => ticket.index(),
+                None => serve::begin_read(self, partition, deadline).await?.index(),
+            }),
+            Call::ConfirmLeaders(partitions) => {
+                Served::ConfirmLeaders(partitions.iter().map(|it| self.confirmation(*it)).collect())
             }
             Call::Events { cursors, prefixes, wait } => {
                 Served::Events(self.serve_events(cursors, prefixes, wait).await)
             }
             Call::WritingLocks => {
                 let read = async |replica: Replica| Ok(self.read_point(&replica).await.0);
-                let rows = serve::as_leader(self, partition, 0, deadline, read).await?;
+                let rows = serve::as_leader(self, (partition, None), 0, deadline, read).await?;
                 let intents = rows_with_prefix(&rows, Intent::PREFIX).map(|(_, it)| it);
                 Served::WritingLocks(intents.filter(Intent::is_writing).map(|it| it.lock).collect())
             }
@@ -144,6 +153,14 @@ impl Store for Task {
         gate.inspect(|gate| gate.note_reader()).ok_or(Rejection::NotInitialised)
     }
 
+    fn has_leases(&self) -> bool {
+        self.frame(|frame| frame.view.as_ref().is_some_and(|view| view.settings.read_leases))
+    }
+
+    fn queue_for_round(&self, read: WaitingRead) {
+        self.queue_read(read);
+    }
+
     fn begin_lease_read(&self, gate: &ReadGate, partition: PartitionId) -> Option<ReadTicket> {
         let node = self.node;
         let ticket = gate.begin_read(self.core_time(), RENEW_WITHIN)?;
@@ -153,7 +170,7 @@ impl Store for Task {
         Some(ticket)
     }
 
-    async fn confirm_leadership(
+    async fn confirm_in_core(
         &self,
         partition: PartitionId,
         deadline: Instant,

@@ -6,12 +6,15 @@ use bytes::Bytes;
 use kvcore::listing::{KeyRange, ScanResult};
 use kvcore::partition::transaction::{Holder, Lock};
 use kvcore::partition::{Command, Prefixes, WriteOutcome};
+use kvcore::quorum::LeaderConfirmation;
+use kvcore::routing::rounds::Confirmations;
 use kvcore::routing::{
     self, Attempt, AttemptResult, CallError, NotSent, Policy, RequestOptions, RouteError,
 };
 use kvcore::transaction::StepError;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::timeout_at;
+use kvcore::transaction::serve;
 use kvcore::watch::events::{EventCursor, EventsFound};
 use kvcore::{GroupId, LogIndex, Overload, Rejection};
 use placement::{NodeId, PartitionId};
@@ -31,6 +34,8 @@ pub enum Call {
     ResumeWrites(ReaderId),
     IsUncommitted(Holder),
     ReadIndex,
+    /// Asks a node whom its replicas follow.
+    ConfirmLeaders(Vec<PartitionId>),
     /// Lists a lock of each intent that writes.
     WritingLocks,
     /// Asks any replica for events.
@@ -51,6 +56,7 @@ pub(super) enum Served {
     ResumeWrites,
     IsUncommitted(bool),
     ReadIndex(LogIndex),
+    ConfirmLeaders(Confirmations),
     WritingLocks(Vec<Lock>),
     Events(EventsFound),
 }
@@ -82,6 +88,8 @@ struct Envelope {
     from: usize,
     partition: PartitionId,
     call: Call,
+    /// The sender, and its confirmation of the leader.
+    confirmation: (NodeId, Option<LeaderConfirmation>),
     timeout: u64,
     response: Option<Oneshot<Result<Served, Rejection>>>,
     response_delay: u64,
@@ -114,6 +122,7 @@ impl Task {
             | Call::ResumeWrites(_)
             | Call::IsUncommitted(_)
             | Call::ReadIndex
+            | Call::ConfirmLeaders(_)
             | Call::WritingLocks
             | Call::Events { .. } => Policy::READ,
         };
@@ -141,6 +150,7 @@ impl Task {
             from: self.node,
             partition,
             call,
+            confirmation: (self.node_id, self.confirmation(partition)),
             timeout,
             response: Some(response.clone()),
             response_delay: 0,
@@ -239,11 +249,16 @@ impl World {
     }
 
     fn serve_call(&mut self, node: usize, envelope: Envelope, delay: u64) {
-        let Envelope { from, partition, call, timeout, response, response_delay } = envelope;
+        let Envelope { from, partition, call, confirmation, timeout, response, response_delay } =
+            envelope;
         let latency = self.call_latency(node, from) + response_delay;
         self.spawn(node, async move |task| {
             task.sleep(delay).await;
-            let served = task.serve(partition, call, task.after(timeout)).await;
+            let (sender, confirmation) = confirmation;
+            let is_read = matches!(call, Call::Get(_) | Call::Snapshot(_) | Call::ReadIndex);
+            let begin = || serve::begin_forwarded_read(&task, partition, sender, confirmation);
+            let ticket = is_read.then(begin).flatten();
+            let served = task.serve((partition, ticket), call, task.after(timeout)).await;
             task.sleep(latency).await;
             task.update(move |world| {
                 let is_cut = world.network.is_cut(node, from, world.now);

@@ -133,7 +133,8 @@ impl Task {
             }
             Ok(self.read_rows(&replica, |rows| Vec::from_iter(rows.records.keys().cloned())).await)
         };
-        let mut keys = serve::as_leader(self, partition, 0, deadline, list).await?;
+        let ticket = serve::begin_read(self, partition, deadline).await?;
+        let mut keys = serve::as_leader(self, (partition, Some(ticket)), 0, deadline, list).await?;
         keys.retain(is_in_range);
         if range.reverse {
             keys.reverse();
@@ -145,7 +146,7 @@ impl Task {
                 result.more = true;
                 break;
             }
-            let record = self.serve_get(partition, &key, deadline).await?;
+            let record = self.serve_get((partition, Some(ticket)), &key, deadline).await?;
             result.records.extend(record.map(|record| (key, record)));
         }
         Ok(result)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kvapi::plans::{ClusterSettings, SettingsRequest};
 
 use crate::commands::migrate::throttle::{millis, parse_span};
-use crate::input::{parse_amount, positive};
+use crate::input::{boolean, parse_amount, positive};
 
 /// A setting that a file can declare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Deserialize)]
@@ -18,9 +18,10 @@ pub enum Setting {
     MembershipVoters,
     ScrubEvery,
     ElectionTimeout,
+    ReadLeases,
 }
 
-/// Values in milliseconds, bytes or as counts.
+/// Values in milliseconds, bytes or as counts. A switch is 0 or 1.
 pub type Settings = BTreeMap<Setting, u64>;
 
 const DURATION_UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
@@ -28,7 +29,7 @@ const SIZE_UNITS: [(&str, u64); 4] =
     [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("", 1)];
 
 impl Setting {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::RepairAfter,
         Self::Grace,
         Self::BytesPerSecond,
@@ -36,6 +37,7 @@ impl Setting {
         Self::MembershipVoters,
         Self::ScrubEvery,
         Self::ElectionTimeout,
+        Self::ReadLeases,
     ];
 
     pub fn name(self) -> &'static str {
@@ -47,6 +49,7 @@ impl Setting {
             Self::MembershipVoters => "membership_voters",
             Self::ScrubEvery => "scrub_every",
             Self::ElectionTimeout => "election_timeout",
+            Self::ReadLeases => "read_leases",
         }
     }
 
@@ -71,6 +74,7 @@ impl Setting {
                 1..1024 => Err("expected 0 or at least 1KiB: add a unit, as in 32MiB".to_owned()),
                 rate => Ok(rate),
             },
+            Self::ReadLeases => boolean(text).map(u64::from),
             Self::MovesPerNode => positive::<u32>(text).map(u64::from),
             Self::MembershipVoters => match positive::<u32>(text)? {
                 voters @ (3 | 5) => Ok(voters.into()),
@@ -87,6 +91,7 @@ impl Setting {
             }
             Self::BytesPerSecond => SIZE_UNITS,
             Self::MovesPerNode | Self::MembershipVoters => return value.to_string(),
+            Self::ReadLeases => return (value > 0).to_string(),
         };
         match units.into_iter().find(|(_, size)| value > 0 && value.is_multiple_of(*size)) {
             Some((unit, size)) => format!("\"{}{unit}\"", value / size),
@@ -103,6 +108,7 @@ impl Setting {
             Self::MembershipVoters => settings.membership_voters.into(),
             Self::ScrubEvery => settings.scrub_every_ms,
             Self::ElectionTimeout => settings.election_timeout_ms,
+            Self::ReadLeases => settings.read_leases.into(),
         }
     }
 }
@@ -121,5 +127,6 @@ pub fn request(settings: &Settings) -> SettingsRequest {
         scrub_every_ms: value(Setting::ScrubEvery),
         election_timeout_ms: value(Setting::ElectionTimeout),
         enable_redis_databases: false,
+        read_leases: value(Setting::ReadLeases).map(|it| it > 0),
     }
 }

@@ -136,6 +136,7 @@ fn includes(settings: &ClusterSettings, change: &SettingsRequest) -> bool {
         scrub_every_ms,
         election_timeout_ms,
         enable_redis_databases,
+        read_leases,
     } = *change;
     copy_bytes_per_second.is_none_or(|it| it == settings.copy_bytes_per_second)
         && moves_per_node.is_none_or(|it| it == settings.moves_per_node)
@@ -145,6 +146,7 @@ fn includes(settings: &ClusterSettings, change: &SettingsRequest) -> bool {
         && scrub_every_ms.is_none_or(|it| it == settings.scrub_every_ms)
         && election_timeout_ms.is_none_or(|it| it == settings.election_timeout_ms)
         && (!enable_redis_databases || settings.redis_databases)
+        && read_leases.is_none_or(|it| it == settings.read_leases)
 }
 
 fn describe(settings: &ClusterSettings, shown: Shown) -> String {
@@ -185,6 +187,10 @@ fn describe_others(settings: &ClusterSettings) -> String {
     if let timeout @ 1.. = settings.election_timeout_ms {
         text.push_str(&entry("election", &format!("after {timeout} ms without a leader")));
     }
+
+    let reads =
+        if settings.read_leases { "served under leases" } else { "confirmed by a majority" };
+    text.push_str(&entry("reads", reads));
 
     let databases = if settings.redis_databases { "databases 0 to 15" } else { "only database 0" };
     text.push_str(&entry("redis", databases));

@@ -344,6 +344,7 @@ pub async fn configure(
         scrub_every_ms,
         election_timeout_ms,
         enable_redis_databases,
+        read_leases,
     } = request;
     let change = SettingsChange {
         copy_bytes_per_second: copy_bytes_per_second.map(usable_rate),
@@ -354,6 +355,7 @@ pub async fn configure(
         scrub_every_ms,
         election_timeout_ms,
         enable_redis_databases,
+        read_leases,
     };
     let changed = commands::configure(app.admin(), change, deadline).await;
     changed.map_err(|error| app.rejection(error))?;

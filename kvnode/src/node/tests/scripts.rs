@@ -40,7 +40,7 @@ async fn scripts_that_wait_for_a_lock_do_not_hold_up_a_script_on_a_free_key() {
         let words = ["EVAL", script, "1", key].map(Bytes::from).to_vec();
         let steps = vec![Step { database: Default::default(), words }];
         let transaction = Transaction { anchor: Some(key.into()), steps, ..Transaction::default() };
-        router.store().transact(partition, transaction, within(TIMEOUT).deadline)
+        router.store().transact((partition, None), transaction, within(TIMEOUT).deadline)
     };
     wait_for("the last script to finish first", async || {
         tokio::select! {

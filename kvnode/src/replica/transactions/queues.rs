@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::partition::Command;
+use kvcore::read_gate::ReadTicket;
 use kvcore::{Overload, Rejection};
 use kvredis::multi::tag_of;
 use kvredis::transaction::{Transaction, Verdict};
@@ -71,6 +72,8 @@ struct Queue {
 #[derive(Debug)]
 pub(super) struct QueuedTransaction {
     pub transaction: Transaction,
+    /// Makes the transaction's reads linearizable.
+    pub ticket: ReadTicket,
     pub deadline: Instant,
     /// When the transaction is stopped, so that the writes held behind it do not time out.
     pub cutoff: Instant,
@@ -159,7 +162,7 @@ impl TransactionQueues {
     pub(super) fn push(
         &self,
         tag: &Bytes,
-        transaction: Transaction,
+        (transaction, ticket): (Transaction, ReadTicket),
         deadline: Instant,
         reply: VerdictSender,
         memory: MemoryPermits,
@@ -167,6 +170,7 @@ impl TransactionQueues {
         let cutoff = cutoff(deadline);
         let waiting = QueuedTransaction {
             transaction,
+            ticket,
             deadline,
             cutoff,
             is_large: false,

@@ -102,6 +102,7 @@ fn settings(old: &ClusterSettings, new: &ClusterSettings) -> Vec<Line> {
         ("election timeout in ms", millis(old.election_timeout()), millis(new.election_timeout())),
         ("scrub interval in seconds", scrub_seconds(old), scrub_seconds(new)),
         ("Redis databases", databases(old), databases(new)),
+        ("read leases", old.read_leases.into(), new.read_leases.into()),
         ("membership voters", old.group0_voters().into(), new.group0_voters().into()),
     ];
     let changed = pairs.iter().filter(|(_, old, new)| old != new);

@@ -1,8 +1,10 @@
 //! Linearizable reads through ReadIndex rounds.
 //!
 //! In a round, a quorum confirms the leader. Each read then waits until everything that was
-//! committed when it arrived is applied. A confirmed round also grants the lease, under which reads
-//! need no round. At most one round is in flight.
+//! committed when it arrived is applied. If the cluster has enabled leases, a confirmed round
+//! also grants one, under which reads need no round. At most one round is in flight.
+//!
+//! Most reads are [confirmed outside the core](crate::transaction::serve::begin_read) instead.
 
 use std::time::Duration;
 
@@ -148,7 +150,9 @@ impl<R> Reads<R> {
         let Some(round) = self.round.take_if(|round| round.context == context) else {
             return;
         };
-        if let Some(sent) = round.sent
+        if !turn.view.as_ref().is_some_and(|view| view.settings.read_leases) {
+            raft.gate.set_lease(Time::ZERO);
+        } else if let Some(sent) = round.sent
             && round.term == raft.term()
             && raft.is_leader()
             && leadership.may_hold_lease(raft, turn)

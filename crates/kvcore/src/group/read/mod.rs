@@ -3,3 +3,4 @@
 
 pub(super) mod freshness;
 pub(super) mod linearizable;
+mod role;

@@ -202,7 +202,7 @@ impl<R> Replica<R> {
     }
 
     /// Ends the group's part of the turn: adds its remaining writes to the batch, publishes its
-    /// clock to readers, and trims the log in memory.
+    /// clock and role to readers, and trims the log in memory.
     pub fn end_turn(&mut self, turn: &mut Turn<'_, R>) {
         let group = self.raft.group;
         if self.raft.is_log_in_doubt() && self.raft.is_log_durable() {
@@ -226,6 +226,7 @@ impl<R> Replica<R> {
         }
         self.verifier.request_digest(&self.raft, turn);
         self.raft.publish_clock(turn);
+        self.raft.publish_role(turn);
         let unneeded =
             LogIndex(self.raft.fully_replicated_index().get().saturating_sub(ENTRIES_KEPT));
         self.raft.raw.mut_store().trim(turn.log_cache_bytes, unneeded);

@@ -49,7 +49,6 @@ use crate::partition::transaction::CutId;
 use crate::read_gate::ReadGate;
 use crate::snapshot::BuiltSnapshot;
 use crate::storage::{BootReplica, Progress, ReplicaRecord, Trust};
-use crate::time::Time;
 
 /// One replica of a group.
 pub(crate) struct Replica<R> {
@@ -226,7 +225,7 @@ impl<R> Replica<R> {
     }
 
     /// Stops the replica's work: responds to all waiting clients, drops its snapshots and its
-    /// digest, and revokes its lease.
+    /// digest, and withdraws from reads.
     pub fn abandon(&mut self, turn: &mut Turn<'_, R>) {
         self.proposer.reject_waiting(&self.raft, turn);
         self.reads.abandon(&self.raft, turn);
@@ -235,6 +234,6 @@ impl<R> Replica<R> {
         self.rebuilder.cancel(&self.raft, turn);
         self.offers.drop_all(&mut self.raft, turn);
         self.verifier.cancel(&self.raft, turn);
-        self.raft.gate.set_lease(Time::ZERO);
+        self.raft.gate.withdraw();
     }
 }

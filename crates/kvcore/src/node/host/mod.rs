@@ -74,7 +74,7 @@ pub(super) struct Host<R> {
     scope: Scope,
     decisions: OperatorDecisions,
     desired: DesiredReplicas,
-    sleep: Sleep<R>,
+    sleep: Sleep,
     tombstones: BTreeSet<(GroupId, ReplicaId)>,
     /// The highest generation that a removed replica of each group used since this process started.
     /// A new replica starts above it, and so never sees its predecessor's data.

@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Host;
 use crate::codec;
-use crate::event::{Effect, Reply};
+use crate::event::Effect;
 use crate::group::{LIVENESS_WINDOW, LastContact, Replica, Turn};
 use crate::ids::GroupId;
 use crate::level::Level;
@@ -48,15 +48,13 @@ type Peer = (NodeId, ShardId);
 
 /// The sleep state of one shard.
 #[derive(Debug)]
-pub(super) struct Sleep<R> {
+pub(super) struct Sleep {
     /// The sleeping groups that this shard leads, each with its wake-up time.
     led: BTreeMap<GroupId, Time>,
     wake_times: BTreeSet<(Time, GroupId)>,
     followers: BTreeMap<Peer, Follower>,
     leaders: BTreeMap<Peer, Leader>,
     freshness: SharedFreshness,
-    /// Reads that wait until the proven time reaches their arrival time.
-    reads: VecDeque<(Time, R)>,
     /// The value of `Clocks::shifts` at the last tick.
     clock_shifts: u64,
 }
@@ -96,7 +94,7 @@ struct Leader {
     pending_response: Option<Time>,
 }
 
-impl<R> Default for Sleep<R> {
+impl Default for Sleep {
     fn default() -> Self {
         Self {
             led: BTreeMap::new(),
@@ -104,7 +102,6 @@ impl<R> Default for Sleep<R> {
             followers: BTreeMap::new(),
             leaders: BTreeMap::new(),
             freshness: SharedFreshness::new(SLOTS),
-            reads: VecDeque::new(),
             clock_shifts: 0,
         }
     }
@@ -147,17 +144,14 @@ impl Leader {
     }
 }
 
-impl<R> Sleep<R> {
+impl Sleep {
     /// Advances the proven time of the groups that this shard leads, and the timestamps that are
-    /// echoed to their followers. Replies to the reads that the proven time covers.
-    fn prove(&mut self, turn: &mut Turn<'_, R>) {
+    /// echoed to their followers.
+    fn prove<R>(&mut self, turn: &Turn<'_, R>) {
         let sharing = self.followers.values().filter(|it| !it.set.hashes.is_empty());
         let confirmed = sharing.map(|it| it.confirmed).min();
         let confirmed = confirmed.unwrap_or(before_turn(turn));
         self.freshness.note(LED_SLOT, confirmed);
-        while let Some((_, reply)) = self.reads.pop_front_if(|(arrived, _)| *arrived <= confirmed) {
-            turn.reply(reply, Reply::Done);
-        }
         for follower in self.followers.values_mut() {
             while let Some((time, _)) =
                 follower.unproven.pop_front_if(|(_, received)| *received <= confirmed)
@@ -167,15 +161,15 @@ impl<R> Sleep<R> {
         }
     }
 
-    fn send_heartbeats(&mut self, leader: ShardId, sent: Time, turn: &mut Turn<'_, R>) {
+    fn send_heartbeats<R>(&mut self, leader: ShardId, turn: &mut Turn<'_, R>) {
         for (&(to, shard), follower) in &mut self.followers {
             let message = PeerMessage::SleepHeartbeat(SleepHeartbeat {
-                sent,
+                sent: turn.now,
                 echoed: follower.proven,
                 woken: std::mem::take(&mut follower.woken),
                 asleep: std::mem::take(&mut follower.asleep),
                 checksum: follower.set.checksum,
-                is_urgent: !self.reads.is_empty(),
+                is_urgent: false,
                 shards: ShardPair { leader, follower: shard },
             });
             turn.effects.push(Effect::Send { to, message });
@@ -285,21 +279,7 @@ impl<R> Host<R> {
             self.fall_asleep(group, wake_at, turn);
         }
         self.sleep.prove(turn);
-        self.sleep.send_heartbeats(own_shard, turn.now, turn);
-    }
-
-    /// Replies once each sleeping group that this shard leads has been confirmed by a quorum or has
-    /// woken.
-    pub fn confirm_sleeping(&mut self, reply: R, turn: &mut Turn<'_, R>) {
-        if self.sleep.followers.is_empty()
-            || self.sleep.reads.len() >= turn.settings.reads_per_group_max
-        {
-            // The gates will show no newer proven time, so the reader falls back to each group's
-            // own heartbeat round.
-            return turn.reply(reply, Reply::Done);
-        }
-        self.sleep.reads.push_back((before_turn(turn), reply));
-        self.sleep.send_heartbeats(self.shard(), before_turn(turn), turn);
+        self.sleep.send_heartbeats(own_shard, turn);
     }
 
     fn wake_due(&mut self, ticks: usize, turn: &mut Turn<'_, R>) {

@@ -11,6 +11,7 @@ use crate::ids::LogIndex;
 use crate::overload::Overload;
 use crate::partition::RecordHead;
 use crate::partition::transaction::Lock;
+use crate::read_gate::ReadTicket;
 use crate::rejection::Rejection;
 use crate::transaction::reads::must_wait;
 use crate::transaction::runtime::Observation;
@@ -38,7 +39,7 @@ pub fn expires_ms(record: &Bytes) -> u64 {
 /// changed it.
 pub async fn read_key<S: Store>(
     store: &S,
-    partition: PartitionId,
+    (partition, mut ticket): (PartitionId, Option<ReadTicket>),
     key: &Bytes,
     wait_until: Instant,
     deadline: Instant,
@@ -47,7 +48,8 @@ pub async fn read_key<S: Store>(
     let mut has_ticked = false;
     loop {
         let Stored { record, lock, is_expired, needs_tick } =
-            as_leader(store, partition, 1, deadline, |it| look_up(store, it, key)).await?;
+            as_leader(store, (partition, ticket.take()), 1, deadline, |it| look_up(store, it, key))
+                .await?;
         if let Some(lock) = lock.filter(|it| must_wait(it, waited_for, is_expired || needs_tick)) {
             let holders = Holders::from([((partition, lock.holder), (key.clone(), lock))]);
             if Box::pin(pass_or_wait(store, holders, !is_expired && !needs_tick, wait_until))

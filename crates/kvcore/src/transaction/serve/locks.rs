@@ -102,7 +102,7 @@ pub async fn is_uncommitted<S: Store>(
         let verdict = decision.map(|it| it.verdict).filter(|_| !store.faults().decisions_hidden());
         Ok(reads::is_uncommitted(id, verdict.as_ref(), replica.gate.locks().floor_ms()))
     };
-    as_leader(store, home, 0, deadline, read).await
+    as_leader(store, (home, None), 0, deadline, read).await
 }
 
 /// Waits for the holders of records that were just read. Returns `true` if the homes confirm that

@@ -1,17 +1,18 @@
 //! Serves linearizable reads on a replica, beside the locks of transactions.
 //!
-//! A read under the leader's lease needs no other thread. The lease is checked when the read
-//! arrives, and again after the store is read. Without a valid lease, the core confirms leadership
-//! first. A read writes to the log only to record that a value has expired.
+//! A read begins with a ticket, which proves that the replica still led after the read had arrived. It
+//! writes to the log only to record that a value has expired.
 //!
+//! - `confirm`: getting a ticket.
 //! - `key`: reads of one key.
-//! - `lease`: the reads of one key that need only memory.
+//! - `memory`: the reads of one key that need only memory.
 //! - `snapshot`: reads of several keys of a partition.
 //! - `locks`: waiting for locks.
 
+mod confirm;
 mod key;
-mod lease;
 mod locks;
+mod memory;
 mod snapshot;
 
 use std::sync::Arc;
@@ -20,13 +21,14 @@ use std::time::Instant;
 use bytes::Bytes;
 use placement::PartitionId;
 
-pub use self::key::{Stored, expires_ms, read_as_follower, read_key, read_stored};
-pub use self::lease::{
-    Cached, may_be_locked, read_index, read_index_under_lease, read_under_lease,
+pub use self::confirm::{
+    begin_forwarded_read, begin_read, begin_read_in_core, join_round, try_begin_read,
 };
+pub use self::key::{Stored, expires_ms, read_as_follower, read_key, read_stored};
 pub use self::locks::{
     Holders, is_uncommitted, lock_deadline, reject_if_stuck, wait_for_holders, wait_for_key,
 };
+pub use self::memory::{Cached, may_be_locked, read_from_memory};
 pub use self::snapshot::{Filter, Found, Query, QueryError, Rows, SharedLimit, read_snapshot};
 use super::runtime::{Observation, Runtime};
 use crate::ids::Generation;
@@ -34,6 +36,7 @@ use crate::overload::Overload;
 use crate::partition::transaction::{Holder, Lock};
 use crate::read_gate::{ReadGate, ReadTicket};
 use crate::rejection::Rejection;
+use crate::routing::rounds::WaitingRead;
 use crate::time::Time;
 use crate::write_delay::WriteDelay;
 
@@ -52,12 +55,18 @@ pub trait Store: Runtime {
     /// Returns the gate of the local replica, if that has data.
     fn gate(&self, partition: PartitionId) -> Result<Arc<ReadGate>, Rejection>;
 
+    /// Returns whether the cluster has enabled leases.
+    fn has_leases(&self) -> bool;
+
+    /// Passes a read to this node's [rounds](crate::routing::rounds::run).
+    fn queue_for_round(&self, read: WaitingRead);
+
     /// Starts a read if the lease is valid, and requests a renewal if the lease expires soon.
     fn begin_lease_read(&self, gate: &ReadGate, partition: PartitionId) -> Option<ReadTicket>;
 
     /// Waits until the core confirms that this replica is the leader and has applied everything
     /// committed before this call.
-    fn confirm_leadership(
+    fn confirm_in_core(
         &self,
         partition: PartitionId,
         deadline: Instant,
@@ -142,26 +151,32 @@ impl Replica {
     }
 }
 
-/// Calls `read` on a state that includes everything committed before this call.
+/// Calls `read` on a state that includes everything committed before the request arrived. Begins the read,
+/// unless the request already has a ticket.
 pub async fn as_leader<S: Store, T, F: Future<Output = Result<T, Rejection>>>(
     store: &S,
-    partition: PartitionId,
+    (partition, mut ticket): (PartitionId, Option<ReadTicket>),
     keys: usize,
     deadline: Instant,
     read: impl Fn(Replica) -> F,
 ) -> Result<T, Rejection> {
-    let mut ticket = store.begin_lease_read(&*store.gate(partition)?, partition);
-    for _ in 0..ATTEMPTS_MAX {
-        if ticket.is_none() {
-            // Boxed to keep the future of a read under a lease small.
-            Box::pin(store.confirm_leadership(partition, deadline)).await?;
-        }
+    for attempt in 0..ATTEMPTS_MAX {
+        let ticket = match ticket.take() {
+            Some(ticket) => ticket,
+            None if attempt == 0 => begin_read(store, partition, deadline).await?,
+            // A slow read would outlast each lease. Boxed to keep the future small.
+            None => Box::pin(begin_read_in_core(store, partition, deadline)).await?,
+        };
         let replica = Replica::of(store, partition)?;
+        if !replica.gate.has_applied(&ticket) {
+            continue;
+        }
+
         let found = read(replica.clone()).await?;
-        let is_leased = ticket.is_some();
-        let has_lease = |ticket| replica.gate.is_lease_still_valid(&ticket, store.core_time());
-        if ticket.take().is_none_or(has_lease) && replica.is_current(store) {
-            store.observe(Observation::Read { keys, is_leased });
+        if replica.gate.is_lease_still_valid(&ticket, store.core_time())
+            && replica.is_current(store)
+        {
+            store.observe(Observation::Read { keys, is_leased: ticket.is_leased() });
             return Ok(found);
         }
     }

@@ -9,11 +9,12 @@ use bytes::Bytes;
 use placement::PartitionId;
 
 use super::locks::pass_or_wait;
-use super::{ATTEMPTS_MAX, Holders, Replica, Store, as_leader, lock_deadline};
+use super::{ATTEMPTS_MAX, Holders, Replica, Store, as_leader, begin_read, lock_deadline};
 use crate::group::LOCK_WAIT_MAX;
 use crate::overload::Overload;
 use crate::partition::transaction::{Lock, LockMask};
 use crate::partition::{Need, Record, RecordError, RecordHead};
+use crate::read_gate::{ReadGate, ReadTicket};
 use crate::rejection::Rejection;
 use crate::transaction::reads::{
     KeyRead, KeyRequest, KnownState, LockPolicy, SnapshotRead, SnapshotRequest, SnapshotResponse,
@@ -121,7 +122,7 @@ pub struct Found {
 /// Reads keys of a partition that this node leads.
 pub async fn read_snapshot<S: Store>(
     store: &S,
-    partition: PartitionId,
+    (partition, ticket): (PartitionId, Option<ReadTicket>),
     (request, filter): (&Arc<SnapshotRequest>, Filter),
     limit: &SharedLimit,
     deadline: Instant,
@@ -132,13 +133,19 @@ pub async fn read_snapshot<S: Store>(
         let keys = request.keys.iter().map(|it| &it.key[..]);
         store.delay_writes(partition, WriteDelay::new(reader, keys, until));
     }
+
+    let ticket = match ticket {
+        Some(ticket) => ticket,
+        None => begin_read(store, partition, deadline).await?,
+    };
     if let Some(known) = request.known
-        && is_unchanged(store, partition, known)?
+        && is_unchanged(store, &*store.gate(partition)?, &ticket, known)
     {
         return Ok(SnapshotResponse::Unchanged);
     }
 
     let wait_until = lock_deadline(store, deadline);
+    let mut ticket = Some(ticket);
     let mut has_ticked = false;
     let mut lock_waits = 0;
     for _ in 0..ATTEMPTS_MAX {
@@ -159,7 +166,8 @@ pub async fn read_snapshot<S: Store>(
         };
 
         let (point, query, applied) =
-            as_leader(store, partition, request.keys.len(), deadline, take).await?;
+            as_leader(store, (partition, ticket.take()), request.keys.len(), deadline, take)
+                .await?;
         let replica = query.replica.clone();
         let Some(Found { keys, bytes, mut blocking, mut writers, awaits_commit, needs_tick }) =
             store.run_query(point, query).await?
@@ -215,19 +223,20 @@ pub async fn read_snapshot<S: Store>(
     Err(Rejection::Overloaded(Overload::ReplicaChanged))
 }
 
-/// Returns whether the lease proves a partition to be in a known state, without reading the store.
+/// Returns whether a partition is in a known state, without reading the store.
 fn is_unchanged(
     store: &impl Store,
-    partition: PartitionId,
+    gate: &ReadGate,
+    ticket: &ReadTicket,
     known: KnownState,
-) -> Result<bool, Rejection> {
-    let gate = store.gate(partition)?;
-    let Some(ticket) = store.begin_lease_read(&gate, partition) else { return Ok(false) };
+) -> bool {
     let applied = gate.applied();
     let now = store.core_time();
-    Ok(applied == known.applied
+
+    applied == known.applied
+        && applied >= ticket.index()
         && gate.clock_ms(now) < known.expires_ms
-        && gate.is_lease_still_valid(&ticket, now))
+        && gate.is_lease_still_valid(ticket, now)
 }
 
 impl Query {

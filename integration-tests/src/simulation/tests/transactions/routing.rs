@@ -6,6 +6,7 @@ use kvcore::transaction::Outcome;
 
 use super::TestResult;
 use super::script::{HOME, Script, put, put_for, values};
+use crate::simulation::Setup;
 use crate::simulation::node::EPOCH_MS;
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::transactions::{Call, CallFault, Operation};
@@ -103,7 +104,7 @@ fn a_read_does_not_share_a_call_that_was_sent_before_it_began() -> TestResult {
 
 #[test]
 fn a_leader_serves_no_expired_value_under_its_lease() -> TestResult {
-    let (mut script, [.., key]) = Script::start(Faults::NONE);
+    let (mut script, [.., key]) = Script::with(Setup { has_leases: true, ..Setup::scripted(1) });
     script.coordinator = (script.coordinator + 2) % 3;
 
     for ttl_ms in [300, 330, 360] {

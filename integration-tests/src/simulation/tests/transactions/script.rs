@@ -28,8 +28,12 @@ pub struct Script {
 impl Script {
     /// Starts three nodes with four partitions. Also returns a key of each partition.
     pub fn start(faults: Faults) -> (Self, [Bytes; 4]) {
-        let setup = Setup { partition_bits: 2, level: Level::NEWEST, faults, ..Setup::scripted(1) };
-        let cluster = TestCluster::with(setup);
+        Self::with(Setup { level: Level::NEWEST, faults, ..Setup::scripted(1) })
+    }
+
+    /// Like [`Script::start`], for another setup.
+    pub fn with(setup: Setup) -> (Self, [Bytes; 4]) {
+        let cluster = TestCluster::with(Setup { partition_bits: 2, ..setup });
         let keys = [0, 1, 2, HOME].map(|partition| {
             let mut keys = cluster.world.oracle.transactions.keys().iter();
             let found = keys.find(|(_, it)| **it == PartitionId::new(partition));

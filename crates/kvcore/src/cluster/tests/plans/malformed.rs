@@ -43,6 +43,7 @@ fn stages() -> (Vec<ClusterState>, Vec<ClusterCommand>) {
     };
     let settings = SettingsChange {
         enable_redis_databases: false,
+        read_leases: None,
         copy_bytes_per_second: Some(1),
         moves_per_node: Some(1),
         grace_ms: Some(1),

@@ -1,14 +1,12 @@
-//! Reads under the leader's lease that wait for nothing, and the read index for followers.
-
-use std::time::Instant;
+//! Reads of one key that need only memory.
 
 use bytes::Bytes;
 use placement::PartitionId;
 
 use super::{ATTEMPTS_MAX, Store, expires_ms};
-use crate::ids::{Generation, LogIndex};
+use crate::ids::Generation;
 use crate::partition::transaction::Lock;
-use crate::read_gate::ReadGate;
+use crate::read_gate::{ReadGate, ReadTicket};
 use crate::rejection::Rejection;
 
 /// A row, as far as it can be read without the disk.
@@ -20,21 +18,24 @@ pub enum Cached {
     Miss,
 }
 
-/// Reads a key's record from memory. It misses if the lease is not valid, the key may be locked, or the
+/// Reads a key's record from memory. It misses if the ticket is not valid, the key may be locked, or the
 /// value has expired by the leader's clock but not yet according to the log.
 ///
 /// The future waits only for [`Store::cached_row`].
-pub async fn read_under_lease<S: Store>(
+pub async fn read_from_memory<S: Store>(
     store: &S,
     gate: &ReadGate,
     partition: PartitionId,
     key: &[u8],
+    ticket: ReadTicket,
 ) -> Result<Cached, Rejection> {
     for _ in 0..ATTEMPTS_MAX {
-        let Some(ticket) = store.begin_lease_read(gate, partition) else { break };
+        let generation = gate.generation();
+        if !gate.has_applied(&ticket) {
+            break;
+        }
         gate.check_key(partition, key)?;
 
-        let generation = gate.generation();
         // Read the clock before the value. Otherwise a key whose TTL is extended in between could look
         // expired.
         let logged_ms = gate.applied_clock_ms();
@@ -52,7 +53,9 @@ pub async fn read_under_lease<S: Store>(
         let now = store.core_time();
         let record = record.filter(|record| expires_ms(record) > logged_ms);
         let has_expired = record.as_ref().is_some_and(|it| expires_ms(it) <= gate.clock_ms(now));
-        if has_expired || !gate.is_lease_still_valid(&ticket, now) {
+        // A closed gate's rows may have been swept.
+        let is_valid = gate.has_applied(&ticket) && gate.is_lease_still_valid(&ticket, now);
+        if has_expired || !is_valid {
             break;
         }
         return Ok(Cached::Hit(record));
@@ -72,23 +75,4 @@ pub async fn may_be_locked<S: Store>(
     }
     let row = store.cached_row(partition, generation.system(), &Lock::row(key)).await?;
     Ok(row != Cached::Hit(None))
-}
-
-/// Returns the leader's applied index, which covers everything committed before this call. Returns `None`
-/// without a valid lease.
-pub fn read_index_under_lease(store: &impl Store, partition: PartitionId) -> Option<LogIndex> {
-    let gate = store.gate(partition).ok()?;
-    let ticket = store.begin_lease_read(&gate, partition)?;
-    let index = gate.applied();
-    gate.is_lease_still_valid(&ticket, store.core_time()).then_some(index)
-}
-
-/// Like [`read_index_under_lease`], but confirms the leadership through the core.
-pub async fn read_index(
-    store: &impl Store,
-    partition: PartitionId,
-    deadline: Instant,
-) -> Result<LogIndex, Rejection> {
-    store.confirm_leadership(partition, deadline).await?;
-    store.gate(partition)?.read_index().ok_or(Rejection::NotNow)
 }
