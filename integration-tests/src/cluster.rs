@@ -20,6 +20,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use kvapi::{Client, ClientOptions, Endpoint, InitRequest, LocateAnswer, NodeInfo};
 use tempfile::TempDir;
+use test_faults::clock::Clock;
 
 pub use credentials::Credentials;
 pub use process::Node;
@@ -48,6 +49,8 @@ pub struct ClusterOptions {
     pub arguments: Vec<String>,
     /// The disk shim to preload into every node.
     pub preload: Option<crate::shim::Shim>,
+    /// Whether each node gets a [clock](Node::clock) of its own, which tests can shift and stop.
+    pub has_own_clocks: bool,
     /// Whether nodes and clients use credentials. `RINGKV_SECURE=1` makes this the default for all
     /// tests.
     pub is_secure: bool,
@@ -62,6 +65,7 @@ impl Default for ClusterOptions {
             binary: None,
             arguments: Vec::new(),
             preload: None,
+            has_own_clocks: false,
             is_secure: std::env::var_os("RINGKV_SECURE").is_some(),
         }
     }
@@ -117,6 +121,7 @@ impl Cluster {
             if let Some(shim) = &options.preload {
                 node.set_environment(shim.environment(&node.name)?);
             }
+            node.clock = options.has_own_clocks.then(Clock::build).transpose()?;
         }
         let endpoints: Vec<Endpoint> =
             nodes.iter().map(|node| node.client_address().parse()).collect::<Result<_, _>>()?;
@@ -170,6 +175,9 @@ impl Cluster {
         node.set_own_arguments(own);
         if let Some(shim) = &self.preload {
             node.set_environment(shim.environment(&node.name)?);
+        }
+        if self.nodes.iter().any(|other| other.clock.is_some()) {
+            node.clock = Some(Clock::build()?);
         }
         if let Some(credentials) = &self.credentials {
             credentials.add(&mut node)?;

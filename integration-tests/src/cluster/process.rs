@@ -9,6 +9,7 @@ use anyhow::{Context, bail, ensure};
 use launcher::{NodeSettings, describe_exit};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::process::{Pid, Signal, kill_process};
+use test_faults::clock::{Clock, Stopped};
 
 use super::compose::Container;
 use super::ports::{self, Reservation};
@@ -55,6 +56,9 @@ pub struct Node {
     environment: Vec<(String, String)>,
     /// The cluster's credentials directory, if it is secure.
     credentials: Option<PathBuf>,
+    pub(super) clock: Option<Clock>,
+    /// The clocks that miss the current pause, and its start.
+    stopped_clocks: Mutex<Option<(Stopped, Instant)>>,
     child: Mutex<Option<Child>>,
 }
 
@@ -85,6 +89,8 @@ impl Node {
             own_arguments: Vec::new(),
             environment: Vec::new(),
             credentials: None,
+            clock: None,
+            stopped_clocks: Mutex::default(),
             child: Mutex::default(),
             name,
             zone,
@@ -160,6 +166,7 @@ impl Node {
         fs::create_dir_all(&self.data_dir).context("cannot make the data directory")?;
         let log = launcher::open_log(&self.log_path);
         let log = log.with_context(|| format!("cannot open {}", self.log_path.display()))?;
+        *self.stopped_clocks.lock() = None;
         let mut command = self.command();
         let started = launcher::spawn(&mut command, log);
         *child = Some(started.with_context(|| format!("cannot start {command:?}"))?);
@@ -194,7 +201,17 @@ impl Node {
         command.args(&self.arguments).args(&self.own_arguments);
         command.env(launcher::NODES_PER_MACHINE, NODES_PER_MACHINE);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
+        for (name, value) in self.clock.iter().flat_map(Clock::variables) {
+            // The disk shim may be preloaded too.
+            let other = self.environment.iter().find(|(other, _)| *other == name);
+            command.env(name, other.map_or(value.clone(), |(_, other)| format!("{other}:{value}")));
+        }
         command
+    }
+
+    /// Returns the node's clock. Needs [`super::ClusterOptions::has_own_clocks`].
+    pub fn clock(&self) -> anyhow::Result<&Clock> {
+        self.clock.as_ref().with_context(|| format!("{} has no clock of its own", self.name))
     }
 
     /// Returns the process ID, if the node is started.
@@ -270,8 +287,29 @@ impl Node {
         Ok(())
     }
 
+    /// Pauses the process together with all its [clocks](Self::clock), like a virtual machine. After
+    /// [`Node::resume`], its wall clock is behind until `clock()?.shift(0)` corrects it.
+    pub fn pause_with_clocks(&self) -> anyhow::Result<()> {
+        self.pause_and_stop(Stopped::All)
+    }
+
+    /// Pauses the process like a suspended machine, whose `CLOCK_MONOTONIC` stops.
+    pub fn suspend(&self) -> anyhow::Result<()> {
+        self.pause_and_stop(Stopped::Monotonic)
+    }
+
+    fn pause_and_stop(&self, stopped: Stopped) -> anyhow::Result<()> {
+        self.clock()?;
+        self.pause()?;
+        *self.stopped_clocks.lock() = Some((stopped, Instant::now()));
+        Ok(())
+    }
+
     /// Resumes a paused process with SIGCONT.
     pub fn resume(&self) -> anyhow::Result<()> {
+        if let Some((stopped, since)) = self.stopped_clocks.lock().take() {
+            self.clock()?.skip(stopped, since.elapsed())?;
+        }
         self.signal(Signal::CONT)
     }
 

@@ -1,45 +1,37 @@
-//! Sets the wall clock of nodes.
+//! The clock shim, which shifts and stops the clocks of nodes.
 
-use std::fs::File;
-use std::io::Write;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use tempfile::TempDir;
-use test_faults::preload;
+use anyhow::ensure;
+use integration_tests::cluster::{Cluster, ClusterOptions, Node};
+use integration_tests::shim::Shim;
+use integration_tests::wait::hold;
+use integration_tests::wire::{Exchange, Request, Wire};
+pub use test_faults::clock::{Clock, now_ms};
 
-/// An `LD_PRELOAD` library that shifts a node's wall clock.
-pub struct Clock {
-    directory: TempDir,
-}
+/// TTLs follow `CLOCK_BOOTTIME`, which nodes read through the vDSO.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_ttl_outlasts_a_pause_only_if_the_clocks_stop() -> anyhow::Result<()> {
+    const PAUSE: Duration = Duration::from_millis(2100);
+    let preload = Some(Shim::build()?);
+    let options =
+        ClusterOptions { partitions: 4, has_own_clocks: true, preload, ..Default::default() };
+    let cluster = Cluster::start(options).await?;
+    let mut wire = Wire::new(cluster.node(0).client_address());
+    let mut status_of = async |request| match wire.exchange(&request, 5 * PAUSE).await {
+        Exchange::Responded(reply) => Ok(reply.status),
+        Exchange::NotSent(reason) | Exchange::Lost(reason) => Err(anyhow::anyhow!(reason)),
+    };
+    ensure!(status_of(Request::new("PUT", "/v1/kv/key?ttl=2")).await? == 204);
 
-impl Clock {
-    /// Compiles the library.
-    pub fn build() -> anyhow::Result<Self> {
-        let directory = tempfile::Builder::new().prefix("ringkv-clock-").tempdir()?;
-        preload::compile(include_str!("clock.c"), &directory.path().join("clock.so"))?;
-        Ok(Self { directory })
+    let pauses = [Node::pause_with_clocks, Node::pause];
+    for (pause, expected) in pauses.into_iter().zip([200, 404]) {
+        cluster.nodes().iter().try_for_each(pause)?;
+        hold(PAUSE).await;
+        cluster.nodes().iter().try_for_each(Node::resume)?;
+
+        let status = status_of(Request::get("/v1/kv/key")).await?;
+        ensure!(status == expected, "expected {expected}, got {status}");
     }
-
-    /// Returns the environment for a process whose clock starts at `unix_ms`, or up to two seconds
-    /// later, and runs normally from there.
-    pub fn environment(&self, unix_ms: u64) -> anyhow::Result<Vec<(String, String)>> {
-        self.shift((i64::try_from(unix_ms)? - i64::try_from(now_ms()?)?) / 1000 + 1)?;
-        let path = |name| self.directory.path().join(name).display().to_string();
-        Ok(vec![
-            ("LD_PRELOAD".to_owned(), path("clock.so")),
-            ("RINGKV_CLOCK_SHIFT".to_owned(), path("shift")),
-        ])
-    }
-
-    /// Sets the clock of every process that preloads this library to `seconds` ahead of real time.
-    pub fn shift(&self, seconds: i64) -> anyhow::Result<()> {
-        let path = self.directory.path().join("shift");
-        let mut file = File::options().create(true).truncate(false).write(true).open(path)?;
-        Ok(file.write_all(&seconds.to_ne_bytes())?)
-    }
-}
-
-/// Returns the real time in Unix milliseconds.
-pub fn now_ms() -> anyhow::Result<u64> {
-    Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis().try_into()?)
+    cluster.finish()
 }
