@@ -96,7 +96,7 @@ pub struct Request {
     attempts: u32,
     /// Whether an attempt is in flight.
     in_flight: bool,
-    has_idempotency_key: bool,
+    pub has_idempotency_key: bool,
     /// Whether an earlier attempt had an unknown outcome.
     in_doubt: bool,
     /// The cluster's wall time when a node first received the request.

@@ -291,6 +291,7 @@ impl Operator {
         disk.crash(usize::MAX);
         let clone = SimNode {
             disk,
+            clock: original.clock.clone(),
             process: None,
             backlog: None,
             down_until: 0,

@@ -36,6 +36,7 @@ impl World {
             return Ok(());
         }
         let Some(backlog) = self.nodes[node].backlog.take() else { return Ok(()) };
+        self.resume_clocks(node);
         let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
         let shards = process.core.shards;
         shards.all().for_each(|shard| process.core.thread(shard).turn_at = None);
@@ -171,6 +172,7 @@ impl World {
         if node.disk.crash(kept) {
             self.counters.crashes_with_loss += 1;
         }
+        self.resume_clocks(number);
         let lost: Vec<u64> = self
             .pending_requests
             .iter()

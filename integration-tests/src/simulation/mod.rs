@@ -8,6 +8,7 @@
 //! - [`clients`], [`journal`], [`watchers`], [`nemesis`], [`operator`]: the workload and the
 //!   faults;
 //! - [`wall_clocks`]: wrong clocks, their steps and their corrections;
+//! - [`delays`]: machines that are paused with their clocks, and requests that wait for minutes;
 //! - [`transactions`]: routing, reads, watches, transactions, the recovery of their locks, and the cuts of backups;
 //! - [`recovery`]: permanent loss of a majority, and recovery from it;
 //! - [`handshakes`]: peer admission and fencing; [`copied_disks`]: cloned disks, restored disks and
@@ -21,6 +22,7 @@ pub mod copied_disks;
 mod cores;
 mod data_operator;
 mod decisions;
+pub mod delays;
 pub mod digests;
 mod discards;
 pub mod disk;

@@ -92,6 +92,8 @@ impl MessageTrigger {
 #[derive(Debug, Default)]
 pub struct Network {
     cut_until: BTreeMap<(usize, usize), u64>,
+    /// Until when the messages to each node are held back.
+    held_until: BTreeMap<usize, u64>,
     sent: BTreeMap<(usize, usize), u64>,
     arrived: BTreeMap<(usize, usize), u64>,
     /// Set by the nemesis.
@@ -114,9 +116,21 @@ impl Network {
         *cut = until.max(*cut);
     }
 
-    /// Heals all cut links.
+    /// Holds back all messages to a node. They arrive at `until`, in order.
+    pub fn hold(&mut self, to: usize, until: u64) {
+        self.held_until.insert(to, until);
+    }
+
+    /// Returns until when the messages to a node are held back, if they are.
+    #[must_use]
+    pub fn held_until(&self, to: usize, now: u64) -> Option<u64> {
+        self.held_until.get(&to).copied().filter(|until| now < *until)
+    }
+
+    /// Heals all cut links, and holds back no further messages.
     pub fn heal(&mut self) {
         self.cut_until.clear();
+        self.held_until.clear();
     }
 
     /// Returns whether a link is cut in this direction.

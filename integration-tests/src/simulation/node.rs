@@ -1,6 +1,7 @@
 //! One simulated node: its disk, its clock, and its process while it runs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use kvcore::decisions::eviction::EvictionTimers;
@@ -24,20 +25,23 @@ use super::world::SimEvent;
 pub const EPOCH_MS: u64 = 1_800_000_000_000;
 
 /// A node's monotonic clock, with a random offset and a constant drift.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Clock {
     /// The reading at the start of the simulation, in nanoseconds.
     pub offset: u64,
     /// The drift in nanoseconds per microsecond. Negative if the clock is slow.
     pub rate_per_mille: i64,
+    /// The simulated times during which the clock stood still, in order.
+    pub stops: Vec<Range<u64>>,
 }
 
 impl Clock {
     /// Returns the reading at simulated time `now`.
     #[must_use]
     pub fn local(&self, now: u64) -> Time {
-        let gained = i128::from(now) * i128::from(self.rate_per_mille) / 1000;
-        let reading = i128::from(now) + gained + i128::from(self.offset);
+        let running = i128::from(now - self.missed_within(0..now));
+        let gained = running * i128::from(self.rate_per_mille) / 1000;
+        let reading = running + gained + i128::from(self.offset);
         Time::from_nanos(u64::try_from(reading).expect("clocks start far enough from zero"))
     }
 
@@ -45,8 +49,36 @@ impl Clock {
     #[must_use]
     pub fn sim_time(&self, reading: Time, now: u64) -> u64 {
         let elapsed = i128::from(reading.as_nanos()) - i128::from(self.offset);
-        let sim_time = elapsed * 1000 / i128::from(1000 + self.rate_per_mille) + 1;
+        let mut sim_time = elapsed * 1000 / i128::from(1000 + self.rate_per_mille) + 1;
+        for stop in &self.stops {
+            if sim_time > i128::from(stop.start) + 1 {
+                sim_time += i128::from(stop.end - stop.start);
+            }
+        }
         u64::try_from(sim_time.max(i128::from(now))).unwrap_or(u64::MAX)
+    }
+
+    /// Returns for how much of a period the clock stood still.
+    #[must_use]
+    pub fn missed_within(&self, period: Range<u64>) -> u64 {
+        let overlap = |stop: &Range<u64>| {
+            stop.end.min(period.end).saturating_sub(stop.start.max(period.start))
+        };
+        self.stops.iter().map(overlap).sum()
+    }
+
+    /// Stops the clock until [`Clock::resume`].
+    pub fn stop(&mut self, now: u64) {
+        self.stops.push(now..u64::MAX);
+    }
+
+    /// Lets the clock run on. Returns the time that it has missed, or 0 if it was running.
+    pub fn resume(&mut self, now: u64) -> u64 {
+        let Some(stop) = self.stops.last_mut().filter(|stop| stop.end == u64::MAX) else {
+            return 0;
+        };
+        stop.end = now;
+        now - stop.start
     }
 }
 

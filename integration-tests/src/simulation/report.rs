@@ -91,6 +91,10 @@ counters! {
     crashes_with_loss,
     /// Nodes paused.
     pauses,
+    /// Machines paused with their clocks.
+    machine_pauses,
+    /// Attempts of writes that waited in a socket or a proxy.
+    requests_delayed,
     /// Links cut in at least one direction.
     cuts,
     /// Syncs that hung.

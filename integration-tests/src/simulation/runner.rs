@@ -63,7 +63,7 @@ impl World {
         for number in 0..self.nodes.len() {
             self.at(self.now, SimEvent::Start { node: number });
         }
-        Ok(())
+        self.await_delayed_requests()
     }
 
     /// Checks liveness: every group elects a leader and accepts a write, and its replicas converge.

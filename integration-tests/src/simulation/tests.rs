@@ -3,6 +3,7 @@
 mod advice;
 mod clocks;
 mod damage;
+mod delays;
 mod discards;
 mod disks;
 mod faults;

@@ -344,6 +344,10 @@ impl World {
 
     /// Delivers a message. A paused process receives it on resume, even if the link is cut by then.
     pub(super) fn arrival(&mut self, envelope: Envelope) -> Result<(), Violation> {
+        if let Some(until) = self.network.held_until(envelope.to, self.now) {
+            self.at(until, SimEvent::Arrival(envelope));
+            return Ok(());
+        }
         if self.nodes[envelope.to].process.is_some()
             && self.nodes[envelope.from].id == envelope.sender
             && self.network.arrives(&envelope, self.now, &mut self.counters)

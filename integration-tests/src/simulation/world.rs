@@ -17,6 +17,7 @@ use placement::NodeId;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::clients::{Attempt, Client, Request, Response};
+use super::delays::Delays;
 use super::discards::PendingDiscard;
 use super::disk::Disk;
 use super::event_log::log;
@@ -63,6 +64,8 @@ pub(crate) enum SimEvent {
     ClientStartsRequest { client: usize },
     /// A request reaches a node.
     RequestArrives { node: usize, attempt: Attempt },
+    /// A request that has waited reaches a node.
+    DelayedRequestArrives { node: usize, attempt: Attempt },
     /// A client retries a request.
     ClientRetries { request: usize },
     /// A client's request times out.
@@ -147,6 +150,7 @@ pub struct World {
     pub responses: BTreeMap<u64, Reply>,
     pub transactions: Transactions,
     pub(super) wall_clocks: WallClocks,
+    pub(super) delays: Delays,
     /// The last contents of the disks that were wiped.
     pub(super) wiped_disks: Vec<Disk>,
     pub(super) rng: Rng,
@@ -200,6 +204,7 @@ impl World {
                 offset: 1000 * SECONDS + rng.within(&(0..1000 * SECONDS)),
                 rate_per_mille: i64::try_from(rng.within(&(0..2 * drift + 1))).unwrap_or(0)
                     - i64::try_from(drift).unwrap_or(0),
+                stops: Vec::new(),
             },
             disk_bytes: super::sizes::DISK_BYTES,
             process: None,
@@ -229,6 +234,7 @@ impl World {
             oracle: Oracle::new(&initial_state, setup.faults, setup.profile.has_wrong_rows()),
             transactions: Transactions::new(&setup),
             wall_clocks: WallClocks::new(&setup),
+            delays: Delays::default(),
             wiped_disks: Vec::new(),
             counters: Counters::default(),
             clients: Client::all(setup.profile.clients),
@@ -407,7 +413,10 @@ impl World {
                 }
             }
             SimEvent::ClientStartsRequest { client } => self.start_request(client),
-            SimEvent::RequestArrives { node, attempt } => self.request_arrives(node, attempt),
+            SimEvent::RequestArrives { node, attempt } => self.deliver_request(node, attempt),
+            SimEvent::DelayedRequestArrives { node, attempt } => {
+                self.request_arrives(node, attempt)
+            }
             SimEvent::ClientRetries { request } => self.retry_request(request),
             SimEvent::ClientTimesOut { request } => self.time_out_request(request),
             SimEvent::ResponseArrives { attempt, response } => {
@@ -441,6 +450,7 @@ impl World {
             | SimEvent::Digest { node, .. }
             | SimEvent::WallClock { node, .. }
             | SimEvent::RequestArrives { node, .. }
+            | SimEvent::DelayedRequestArrives { node, .. }
             | SimEvent::Poll(TaskId { node, .. }) => *node,
             SimEvent::Synced { node, incarnation, sync, through } => {
                 // The kernel completes a sync even while the process is paused.
