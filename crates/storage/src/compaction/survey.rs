@@ -3,8 +3,8 @@
 //! RocksDB detects that a value is garbage only when a compaction merges it with a newer version or
 //! a deletion. Until then a small row can shadow any amount of garbage. A survey scans all versions
 //! of all keys, without reading blobs, and sums live and garbage bytes. It runs after startup and
-//! after writes, within a bounded share of the time. It skips a store with a single sorted run, and
-//! it writes nothing.
+//! after writes, within a bounded share of the time. It skips an intact store with a single sorted
+//! run, and it writes nothing.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -205,7 +205,9 @@ impl Survey {
         }
         self.next_pass = now + PASS_INTERVAL;
         let coverage = Coverage { rows: written.rows, is_strict: true, pinned_by: None };
-        if sorted_runs(database) <= 1 {
+        // A single run can have versions that were kept for a read point. RocksDB compacts those when
+        // the read point ends, unless its compactions are paused.
+        if sorted_runs(database) <= 1 && !database.is_fenced(Family::Data) {
             self.last = Some(coverage);
             return;
         }

@@ -184,6 +184,54 @@ fn deleted_rows_are_reclaimed_beside_and_below_a_damaged_table_file() {
 }
 
 #[test]
+fn values_that_are_deleted_just_after_a_round_stay_until_their_garbage_is_worth_another() {
+    let mut store = Store::new();
+    store.write_all(SMALL);
+    store.write(AFTER, KEYS..KEYS + 240, Some(LARGE));
+    store.compact();
+    let file = store.flush_level0();
+    let mut store = store.damage(&file);
+    let blob_mib = |store: &Store| store.fixture.database.blob_bytes().total / MIB;
+
+    store.write(AFTER, KEYS + 44..KEYS + 240, None);
+    store.idle();
+    store.write(AFTER, KEYS + 4..KEYS + 44, None);
+    store.idle();
+    assert_eq!(blob_mib(&store), 2, "the round has relocated 44 values");
+
+    store.write(BEFORE, KEYS..KEYS + 140, Some(LARGE));
+    store.fixture.flush();
+    store.write(BEFORE, KEYS + 1..KEYS + 140, None);
+    store.idle();
+    assert_eq!(blob_mib(&store), 0);
+    store.check();
+}
+
+#[test]
+fn garbage_that_was_compacted_under_a_read_point_is_reclaimed_beside_a_damaged_file() {
+    let mut store = Store::new();
+    store.write_all(SMALL);
+    store.write(AFTER, KEYS..KEYS + 150, Some(LARGE));
+    store.compact();
+    let file = store.own_table();
+    let mut store = store.damage(&file);
+
+    let point = store.fixture.database.read_point();
+    store.write(AFTER, KEYS + 1..KEYS + 150, None);
+    store.idle();
+    let tables = store.fixture.database.live_files().into_iter();
+    let mut tables =
+        tables.filter(|it| it.family == Family::Data && matches!(it.name, FileName::Table(_)));
+    assert!(tables.all(|table| table.level == 6), "there are several sorted runs");
+    assert!(store.bytes(Family::Data) > 9 * MIB);
+
+    drop(point);
+    store.idle();
+    assert!(store.bytes(Family::Data) < MIB, "{}", store.bytes(Family::Data));
+    store.check();
+}
+
+#[test]
 fn blob_garbage_is_reclaimed_beside_a_damaged_blob_file() {
     let mut store = Store::new();
     store.write(PARTITION, 0..9, Some(LARGE));

@@ -52,6 +52,8 @@ impl FencedCollector {
         let fenced = Fenced::lock(database, Family::Data);
         // Values that have been overwritten need not be relocated.
         database.flush(&[Family::Data]);
+        // A later flush may stay in level 0, where the round relocates nothing.
+        let through = through.min(live_blobs(database).last().map_or(0, |file| file.name.number()));
         fenced.merge_levels(&keys::everything())?;
 
         let mut wanted = blob_gc::complete_files(database)?;
@@ -161,4 +163,47 @@ fn live_blobs(database: &Database) -> Vec<LiveFile> {
     let mut files = database.live_files();
     files.retain(|file| matches!(file.name, FileName::Blob(_)));
     files
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::support::{Fixture, record, varied_bytes};
+
+    #[test]
+    fn a_blob_file_that_is_flushed_during_a_round_is_left_for_the_next_round() {
+        const PACE: Option<u64> = Some(64 << 10);
+
+        let mut fixture = Fixture::at_newest_level();
+        let database = fixture.database.clone();
+        database.enable_blobs_if_supported();
+        let paused = [("disable_auto_compactions", "true")];
+        database.inner.db.set_options_cf(database.family(Family::Data), &paused).unwrap();
+
+        fixture.put(1, b"before", record(1, &varied_bytes(0, 8 << 10)));
+        // The rate limiter may have granted 8 MiB already. Merging the rest takes a minute at the pace.
+        for number in 0..6000_u64 {
+            fixture.put(1, &number.to_be_bytes(), record(1, &varied_bytes(2 * number, 2000)));
+        }
+        fixture.flush();
+
+        let mut collector = FencedCollector::default();
+        let space = Space { available: 1 << 30, headroom: 1 << 30, is_short: false };
+        database.pace_reclaiming(PACE);
+        std::thread::scope(|scope| {
+            let round = scope.spawn(|| collector.round(&database, u64::MAX, u64::MAX, space));
+            while database.pace_reclaiming(PACE) == 0 && !round.is_finished() {
+                std::thread::yield_now();
+            }
+
+            fixture.put(1, b"during", record(1, &varied_bytes(2, 8 << 10)));
+            database.flush(&[Family::Data]);
+            assert!(!round.is_finished(), "the flush came too late");
+            database.pace_reclaiming(None);
+            assert!(round.join().unwrap().unwrap() > 0);
+        });
+
+        let stored: u64 = live_blobs(&database).iter().map(|file| file.bytes).sum();
+        assert_eq!(collector.bytes(&database).total, stored);
+    }
 }
