@@ -15,6 +15,7 @@ use kvapi::contents::CONTENTS_PATH;
 use kvapi::cuts::CutRequest;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use serde_json::json;
 
 use crate::damaged_disks::{flip_in, start, stop, tables_of, wait_logged};
 use crate::larger_than_memory::metric;
@@ -199,9 +200,11 @@ async fn space_is_reclaimed_while_a_block_is_unreadable_on_all_replicas() -> any
     eventually(&cluster, "status", 0, "kvctl scrub --discard-unreadable 0").await?;
     ensure!(blob_bytes(&cluster, 0) > 14 << 20, "the values are not in blob files");
 
-    for number in LARGE_KEYS.skip(1) {
-        send(&mut wire, &Request::new("DELETE", path(other, number))).await?;
-    }
+    // Atomic, because a compaction between two deletes could leave a rest that is too small to reclaim.
+    let delete = |number| json!({"op": "delete", "key": format!("{{{other}}}{number:03}")});
+    let deletes: Vec<_> = LARGE_KEYS.skip(1).map(delete).collect();
+    let batch = json!({"atomic": true, "ops": deletes});
+    send(&mut wire, &Request::post_json("/v1/batch", &batch)).await?;
     wait_for("the space to be reclaimed", READY_DEADLINE, async || {
         let bytes = [0, 1, 2].map(|node| blob_bytes(&cluster, node));
         if bytes.iter().all(|it| *it < 2 << 20) { Ok(()) } else { Err(format!("{bytes:?}")) }

@@ -9,6 +9,7 @@ use integration_tests::measure::key_in;
 use integration_tests::plans::{finish, kvctl_ok, kvctl_through, serve};
 use integration_tests::wait::wait_for;
 use kvapi::PutOptions;
+use kvapi::batch::BatchOp;
 use placement::PartitionId;
 use rand::RngExt;
 
@@ -16,13 +17,18 @@ const MIB: u64 = 1 << 20;
 const VALUE_BYTES: usize = 256 << 10;
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Writes `keys` keys with incompressible values, evenly across the partitions.
-async fn fill(cluster: &Cluster, keys: u32, value_bytes: usize) -> anyhow::Result<()> {
-    let mut value = vec![0_u8; value_bytes];
+/// Returns a key. Consecutive numbers are spread evenly across the partitions.
+fn key(cluster: &Cluster, number: u32) -> String {
+    let partition = PartitionId::new(number % cluster.partitions());
+    key_in(partition, cluster.partitions(), &format!("key-{number}"))
+}
+
+/// Writes `keys` keys with incompressible values.
+async fn fill(cluster: &Cluster, keys: u32) -> anyhow::Result<()> {
+    let mut value = vec![0_u8; VALUE_BYTES];
     rand::rng().fill(&mut value[..]);
     for number in 0..keys {
-        let partition = PartitionId::new(number % cluster.partitions());
-        let key = key_in(partition, cluster.partitions(), &format!("key-{number}"));
+        let key = key(cluster, number);
         wait_for("a write", DEADLINE, async || {
             let options = PutOptions::default();
             let put = cluster.client().put(key.as_bytes(), value.clone().into(), &options).await;
@@ -58,11 +64,18 @@ async fn wait_until_at_most(node: &Node, bytes_max: u64) -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overwriting_large_values_with_small_ones_frees_their_space() -> anyhow::Result<()> {
     let cluster =
-        Cluster::start(ClusterOptions { partitions: 4, ..ClusterOptions::default() }).await?;
-    fill(&cluster, 96, VALUE_BYTES).await?;
+        Cluster::start(ClusterOptions { partitions: 2, ..ClusterOptions::default() }).await?;
+    fill(&cluster, 96).await?;
     flush_first(&cluster).await?;
     ensure!(stored_bytes(cluster.node(0)) > 16 * MIB, "the values are not in files");
-    fill(&cluster, 96, 10).await?;
+
+    // Each partition frees 12 MiB in one step. A compaction between smaller steps could leave a rest
+    // that is too small to reclaim.
+    let small: Vec<_> = (0..96).map(|it| BatchOp::put(key(&cluster, it), "small")).collect();
+    wait_for("the overwrite", DEADLINE, async || {
+        cluster.client().txn(small.clone()).await.map(drop).map_err(|error| error.to_string())
+    })
+    .await?;
     wait_until_at_most(cluster.node(0), 8 * MIB).await?;
     cluster.finish()
 }
@@ -73,7 +86,7 @@ async fn the_log_that_was_kept_during_an_outage_frees_its_space() -> anyhow::Res
         Cluster::start(ClusterOptions { partitions: 8, ..ClusterOptions::default() }).await?;
     cluster.node(2).kill()?;
     for _ in 0..12 {
-        fill(&cluster, 8, VALUE_BYTES).await?;
+        fill(&cluster, 8).await?;
     }
     flush_first(&cluster).await?;
     ensure!(stored_bytes(cluster.node(0)) > 16 * MIB, "the log was not kept");
@@ -86,7 +99,7 @@ async fn the_log_that_was_kept_during_an_outage_frees_its_space() -> anyhow::Res
 async fn a_node_that_restarts_right_after_a_plan_frees_the_replicas_that_have_left()
 -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
-    fill(&cluster, 160, VALUE_BYTES).await?;
+    fill(&cluster, 160).await?;
     flush_first(&cluster).await?;
     // The spare joins n1's zone, so n1 loses about half of its 40 MiB.
     let spare = cluster.add_spare("z1").await?;
