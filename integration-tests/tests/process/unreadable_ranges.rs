@@ -195,7 +195,8 @@ async fn keys_that_are_unreadable_everywhere_wait_for_an_operator_and_return_fro
     expect(&cluster, "scrub --discard-unreadable 0 --yes", 2, "no keys that are known").await?;
     damage(&cluster, [45; 3]).await?;
 
-    expect(&cluster, "scrub", 1, "").await?;
+    let scrub = eventually(&cluster, "scrub", 1, "waiting for partition 0: no running").await?;
+    ensure!(scrub.contains("partition 0 not compared: no running replica can read"), "{scrub}");
     let status = eventually(&cluster, "status", 0, "kvctl scrub --discard-unreadable 0").await?;
     ensure!(
         status.contains("UNAVAILABLE") && status.contains("partition 0: keys after"),

@@ -20,6 +20,7 @@ use crate::globals::Globals;
 use crate::interrupts::unless_interrupted;
 use crate::output::{self, Format, count, entry, span};
 use crate::progress::Progress;
+use unreadable::WaitNotes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to wait for unavailable replicas. Replicas count as unavailable during every election.
@@ -78,6 +79,7 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
     // An outvoted replica may be rebuilt before the scrub ends.
     let mut outvoted = BTreeMap::new();
     let mut checked = (Instant::now(), found.compared);
+    let mut notes = WaitNotes::default();
     while found.compared < found.partitions {
         if found.compared + found.incomplete < found.partitions {
             pending_at = Instant::now();
@@ -95,6 +97,10 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
         let decided =
             found.differences.iter().filter(|it| it.is_current && !it.outvoted.is_empty());
         outvoted.extend(decided.map(|it| (it.partition, it.clone())));
+
+        if found.incomplete > 0 {
+            notes.update(&client, |_| true).await;
+        }
 
         progress.set(found.compared);
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -129,7 +135,13 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
         return Err(Failure::new(Exit::CheckFailed, message).with_hint(hint));
     }
 
-    check_disks(&client).await?;
+    // An unreadable partition has damaged files too, but their repair does not end without an operator.
+    let disks = check_disks(&client).await;
+    if missed > 0 {
+        unreadable::check(&client).await?;
+    }
+    disks?;
+
     if missed > 0 {
         let partitions = count(missed, "partition");
         if let Some(causes) = failures(&client).await {
@@ -191,6 +203,7 @@ async fn replace(globals: &Globals, nodes: Vec<NodeName>, yes: bool) -> Result<(
     let total = count(u32::try_from(partitions.len()).unwrap_or(u32::MAX), "partition");
     output::note(&format!("transferring {total} to {names}"));
     let progress = Progress::new(partitions.len(), "partitions repaired");
+    let mut notes = WaitNotes::default();
     let found = loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let found: ScrubStatus = client.ask(SCRUB_PATH).await?;
@@ -200,6 +213,7 @@ async fn replace(globals: &Globals, nodes: Vec<NodeName>, yes: bool) -> Result<(
         if open == 0 {
             break found;
         }
+        notes.update(&client, |it| partitions.contains(it) && is_open(it)).await;
     };
     progress.end();
     match globals.output {

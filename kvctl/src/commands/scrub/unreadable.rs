@@ -1,5 +1,7 @@
 //! Shows the keys that no replica can read, and discards them.
 
+use std::collections::BTreeSet;
+
 use kvapi::Client;
 use kvapi::scrub::{DiscardRequest, UNREADABLE_PATH, UnreadableData, UnreadablePartition};
 use placement::PartitionId;
@@ -18,6 +20,37 @@ pub fn describe(unreadable: &UnreadablePartition) -> String {
 /// Returns the unreadable partitions, or none if the cluster does not report them.
 pub async fn fetch(client: &Client) -> Vec<UnreadablePartition> {
     client.ask::<UnreadableData>(UNREADABLE_PATH).await.unwrap_or_default().partitions
+}
+
+/// Tells the user once about each unreadable partition that a command waits for.
+#[derive(Debug, Default)]
+pub(super) struct WaitNotes {
+    noted: BTreeSet<PartitionId>,
+}
+
+impl WaitNotes {
+    pub async fn update(&mut self, client: &Client, is_awaited: impl Fn(&PartitionId) -> bool) {
+        let partitions = fetch(client).await.into_iter().map(|it| it.partition);
+        for partition in partitions.filter(is_awaited) {
+            if self.noted.insert(partition) {
+                output::note(&format!(
+                    "waiting for partition {partition}: no running replica can read some of its keys"
+                ));
+            }
+        }
+    }
+}
+
+/// Fails if a scrub cannot compare a partition because it is unreadable.
+pub(super) async fn check(client: &Client) -> Result<(), Failure> {
+    let subject = match &fetch(client).await[..] {
+        [] => return Ok(()),
+        [only] => format!("partition {}", only.partition),
+        several => count(u32::try_from(several.len()).unwrap_or(u32::MAX), "partition"),
+    };
+    let message = format!("{subject} not compared: no running replica can read some keys");
+    Err(Failure::new(Exit::CheckFailed, message)
+        .with_hint("`kvctl status` names the keys and the next step"))
 }
 
 /// Discards the unreadable keys of these partitions, and waits until that is done.
