@@ -1,38 +1,27 @@
-//! The `kvnode` process: startup, serving until a signal arrives, graceful shutdown, and exit
-//! codes.
+//! Runs a node: startup, serving until a signal arrives, and graceful shutdown.
 
-use std::ffi::OsString;
-use std::io::Write;
 use std::net::SocketAddr;
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use kvcore::identity::{Fence, IdentityConflict};
-use kvcore::{Event, Faults, GroupId};
+use kvcore::{Event, GroupId};
 use placement::NodeId;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use storage::{DataDirectory, OpenError};
+use storage::DataDirectory;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::config;
-use crate::config::{
-    ByteSize, Config, ConfigError, DescriptorShares, HostPort, Invocation, Machine,
-};
+use super::failure::Failure;
+use super::resources::log_sizing;
+use super::{AfterStop, TestHooks};
+use crate::config::{Config, HostPort, Machine};
 use crate::control::registration::RegistrationState;
 use crate::frontend::rejection::error_chain;
 use crate::frontend::state::Frontend;
 use crate::http::{App, AuditLog, HttpSecurity, HttpServer, serve};
-use crate::identity::admission::Fenced;
 use crate::node::service::NodeService;
 use crate::node::{Departure, Node, NodeConfig, StartError, move_store, set_store_aside};
-use crate::observability::logging;
-use crate::observability::logging::FilterError;
 use crate::observability::metrics::{Metrics, UPKEEP_INTERVAL};
-use crate::offline;
 use crate::redis::{self, RedisServer};
 use crate::runtime::listen;
 use crate::tls::{Credentials, CredentialsError};
@@ -44,14 +33,6 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(8);
 /// Interval for checking whether the clock has reached the certificate's validity.
 const CLOCK_POLL: Duration = Duration::from_secs(1);
 
-/// What the process does after a clean stop.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AfterStop {
-    Exit,
-    /// It executes its binary again, with the same process ID and arguments.
-    Restart,
-}
-
 /// How a node gives up its store before it restarts with a new identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reset {
@@ -61,193 +42,7 @@ enum Reset {
     SetAsideEvicted(NodeId),
 }
 
-/// Why the node failed to start or to shut down cleanly.
-#[derive(Debug, thiserror::Error)]
-enum Failure {
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    #[error(transparent)]
-    Credentials(#[from] CredentialsError),
-    #[error("{context}")]
-    Runtime { context: &'static str, source: std::io::Error },
-    #[error("invalid log_level")]
-    LogLevel(#[from] FilterError),
-    #[error("cannot listen for clients on {address}")]
-    Listen { address: SocketAddr, source: std::io::Error },
-    #[error(transparent)]
-    Start(#[from] StartError),
-    #[error(transparent)]
-    Offline(#[from] offline::Error),
-    #[error("{}", .0.explain(.1))]
-    Fenced(Box<Fenced>, PathBuf),
-    #[error("the node did not stop in time")]
-    ShutdownTimeout,
-}
-
-impl Failure {
-    fn exit_code(&self) -> u8 {
-        match self {
-            Self::Config(error) => error.exit_code(),
-            Self::Credentials(_) => 5,
-            Self::Runtime { .. } => 1,
-            Self::LogLevel(_) => 2,
-            Self::Listen { .. } => 10,
-            Self::Start(error) => match error {
-                StartError::Listen { .. } => 11,
-                StartError::Storage(error) => exit_code_of(error),
-                StartError::Fenced(fenced, _) => exit_code_of_fence(&fenced.fence, 15),
-                StartError::Interrupted(_) | StartError::Thread(_) => 17,
-            },
-            Self::ShutdownTimeout => 18,
-            Self::Fenced(fenced, _) => exit_code_of_fence(&fenced.fence, 74),
-            Self::Offline(error) => match error {
-                offline::Error::Usage(_) => 2,
-                offline::Error::Open(error) => exit_code_of(error),
-                offline::Error::NotADataDirectory(_) => 13,
-                offline::Error::Write(..) => 1,
-                offline::Error::Change(..) => 16,
-                offline::Error::NoData | offline::Error::Missing(_) => 19,
-                offline::Error::DivergentHistories | offline::Error::AmbiguousHistory(_) => 20,
-            },
-        }
-    }
-}
-
-/// Returns the exit code for a fence. An evicted node has left its cluster, which is a clean exit.
-/// An outdated clone exits with `outdated`, like a store that has lost writes.
-fn exit_code_of_fence(fence: &Fence, outdated: u8) -> u8 {
-    match fence {
-        Fence::Evicted { .. } => 0,
-        Fence::Rejected { reason: IdentityConflict::Outdated, .. } => outdated,
-        Fence::Rejected { .. } | Fence::LeftOut { .. } | Fence::Rival { .. } => 21,
-    }
-}
-
-fn exit_code_of(error: &OpenError) -> u8 {
-    match error {
-        OpenError::Locked { .. } => 12,
-        OpenError::Foreign { .. } | OpenError::Unfinished { .. } => 13,
-        OpenError::NewerLevel { .. } | OpenError::OtherHash { .. } => 14,
-        OpenError::Damaged { .. } => 15,
-        OpenError::Unavailable { .. } | OpenError::Io { .. } => 16,
-    }
-}
-
-/// Runs `kvnode` with the process's arguments, then exits.
-pub fn run() -> ! {
-    run_with(std::env::args_os().collect(), TestHooks::default())
-}
-
-/// Hooks for tests. No setting enables them.
-#[derive(Clone, Debug, Default)]
-pub struct TestHooks {
-    /// Injected faults.
-    pub faults: Faults,
-    /// A file that names the step in which plans are paused.
-    #[cfg(feature = "faults")]
-    pub hold_file: Option<std::path::PathBuf>,
-}
-
-/// Runs `kvnode` with test hooks, then exits.
-pub fn run_with(arguments: Vec<OsString>, hooks: TestHooks) -> ! {
-    abort_on_panic();
-    allocator::tune();
-    // An upgrade may replace the file while the node runs, and the path is then no longer reported.
-    let binary = std::env::current_exe();
-    let failure = match invoke(arguments, hooks) {
-        Ok(AfterStop::Exit) => None,
-        Ok(AfterStop::Restart) => {
-            storage::flush_log_and_print(None);
-            let source = binary.map_or_else(|error| error, |binary| restart(&binary));
-            Some(Failure::Runtime { context: "cannot restart", source })
-        }
-        Err(failure) => Some(failure),
-    };
-    storage::flush_log_and_print(
-        failure.as_ref().map(|failure| error_chain(failure).replace('\n', " ")),
-    );
-    // Remaining threads may still be using the store.
-    storage::exit(failure.map_or(0, |failure| failure.exit_code().into()))
-}
-
-/// Replaces this process with a new run of `binary`. Returns only if that fails.
-fn restart(binary: &Path) -> std::io::Error {
-    let mut arguments = std::env::args_os();
-    let name = arguments.next().unwrap_or_else(|| binary.into());
-    std::process::Command::new(binary).arg0(name).args(arguments).exec()
-}
-
-fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<AfterStop, Failure> {
-    let environment = |name: &str| std::env::var_os(name);
-    let read_file = |path: &Path| kvinput::text::read_small(std::fs::File::open(path)?);
-
-    // Must come first, because the default of `open_files_max` depends on the raised limit.
-    let raised = raise_descriptor_limit();
-    let machine = Machine::detect();
-
-    // For the offline commands, which read no configuration.
-    let memory = ByteSize::of_u64(machine.memory_bytes);
-    allocator::limit_arenas(config::malloc_arenas(machine.cpus, memory));
-
-    if let Some(done) = offline::run(arguments.get(1..).unwrap_or_default()) {
-        done?;
-        return Ok(AfterStop::Exit);
-    }
-
-    match config::load(arguments, environment, read_file, &machine)? {
-        Invocation::Print(text) => {
-            let mut output = std::io::stdout();
-            let printed = output.write_all(text.as_bytes()).and_then(|()| output.flush());
-            printed.map_err(|source| Failure::Runtime {
-                context: "cannot write to standard output",
-                source,
-            })?;
-            Ok(AfterStop::Exit)
-        }
-        Invocation::Run(mut config) => {
-            // Must happen before the logger starts its thread.
-            allocator::limit_arenas(config.malloc_arenas(&machine));
-            logging::start(&config.log_level, config.log_format)?;
-
-            if let Err(error) = raised {
-                let current = machine.descriptors;
-                tracing::warn!(%error, current, "cannot raise the limit of open files");
-            }
-            for warning in config.tilde_warnings() {
-                tracing::warn!("{warning}");
-            }
-            for warning in config.raise_tiny_sizes() {
-                tracing::warn!("{warning}");
-            }
-            divide_descriptors(&mut config, machine.descriptors);
-
-            let mut builder = tokio::runtime::Builder::new_multi_thread();
-            builder.enable_all().thread_name("kvnode-io");
-            if let Some(threads) = config.network_threads() {
-                builder.worker_threads(threads);
-            }
-            let runtime = builder.build().map_err(|source| Failure::Runtime {
-                context: "cannot start the runtime",
-                source,
-            })?;
-
-            let held = OnceLock::new();
-            let serving = serve_until_stopped(&config, &machine, hooks, &held);
-            let result = runtime.block_on(Box::pin(serving));
-            // Remaining blocking calls must not delay the exit.
-            runtime.shutdown_background();
-
-            // The result is about the held directory, and must not keep a supervisor from starting
-            // the node on the right one.
-            if let Some(data_dir) = held.get() {
-                data_dir.exit_if_moved();
-            }
-            result
-        }
-    }
-}
-
-async fn serve_until_stopped(
+pub(super) async fn serve_until_stopped(
     config: &Config,
     machine: &Machine,
     hooks: TestHooks,
@@ -437,35 +232,6 @@ fn listen((address, socket): (SocketAddr, TcpSocket)) -> Result<TcpListener, Fai
     listen::listen(socket).map_err(|source| Failure::Listen { address, source })
 }
 
-/// Logs the machine's resources and the effective values of the settings that depend on them.
-fn log_sizing(config: &Config, machine: &Machine) {
-    tracing::info!(
-        memory = %format_args!("{}MiB", machine.memory_bytes >> 20),
-        memory_source = %machine.memory_source,
-        cpus = machine.cpus,
-        descriptors = machine.descriptors,
-        "resources detected"
-    );
-    tracing::info!(
-        nodes_per_machine = config.nodes_per_machine,
-        memory_bytes = %config.memory_bytes,
-        block_cache_bytes = %config.block_cache_bytes,
-        memtable_bytes = %config.memtable_bytes,
-        wal_bytes_max = %config.wal_bytes_max,
-        request_buffer_bytes = %config.bodies_bytes_max,
-        response_buffer_bytes = %config.answers_bytes_max,
-        background_jobs = config.background_jobs,
-        shards = config.shards,
-        worker_threads = tokio::runtime::Handle::current().metrics().num_workers(),
-        malloc_arenas = config.malloc_arenas(machine),
-        open_files_max = config.open_files_max,
-        "resource limits configured"
-    );
-    if let Some(warning) = config.memory_warning(machine) {
-        tracing::warn!("{warning}");
-    }
-}
-
 fn log_started(node: &Node, client_address: SocketAddr, redis_address: Option<SocketAddr>) {
     if let Some(cause) = storage::slow_checksum_cause() {
         tracing::warn!("checksums may be slow: {cause}");
@@ -563,43 +329,4 @@ async fn run_metrics_upkeep(metrics: Arc<Metrics>) {
         ticks.tick().await;
         metrics.upkeep();
     }
-}
-
-/// Makes a panic in any thread abort the process, because a node that has lost a component would
-/// still look alive. The location and message are printed on one line.
-fn abort_on_panic() {
-    std::panic::set_hook(Box::new(|panic| {
-        let thread = std::thread::current();
-        let name = thread.name().unwrap_or("a thread");
-        let line = panic.to_string().replace('\n', " ");
-        storage::flush_log_and_print(Some(format!("internal error in {name}: {line}")));
-        std::process::abort();
-    }));
-}
-
-/// Raises the soft limit to the hard limit. Connections and the store's files need more descriptors
-/// than many systems allow by default.
-fn raise_descriptor_limit() -> rustix::io::Result<()> {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    setrlimit(Resource::Nofile, raised)
-}
-
-/// Lowers the settings that do not fit into the limit on file descriptors.
-fn divide_descriptors(config: &mut Config, limit: u64) {
-    let DescriptorShares { store, clients_per_port, peers_and_other } =
-        config.descriptor_shares(limit);
-    tracing::info!(limit, store, clients_per_port, peers_and_other, "file descriptor budget");
-    for (setting, wanted, fits) in [
-        ("open_files_max", config.open_files_max.into(), store.into()),
-        ("connections_max", config.connections_max, clients_per_port),
-    ] {
-        if fits < wanted {
-            tracing::warn!(
-                "lowered {setting} from {wanted} to {fits} to fit the limit of {limit} open files; \
-                 raise the limit with LimitNOFILE or `ulimit -Hn`"
-            );
-        }
-    }
-    (config.open_files_max, config.connections_max) = (store, clients_per_port);
 }
