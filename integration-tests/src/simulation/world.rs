@@ -313,6 +313,13 @@ impl World {
         self.at(self.now + delay, sim_event);
     }
 
+    /// Removes the first matching event from the queue, so that a test can schedule it later.
+    #[cfg(test)]
+    pub(super) fn take_event(&mut self, is_wanted: impl Fn(&SimEvent) -> bool) -> Option<SimEvent> {
+        let (_, sim_event) = self.queue.extract_if(.., |_, it| is_wanted(it)).next()?;
+        Some(sim_event)
+    }
+
     /// Executes the next event. Returns false if the queue is empty.
     pub fn step(&mut self) -> Result<bool, Violation> {
         let Some(((at, _), sim_event)) = self.queue.pop_first() else { return Ok(false) };

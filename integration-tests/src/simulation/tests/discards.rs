@@ -5,10 +5,11 @@ use kvcore::partition::Condition;
 use kvcore::rebuild::Discard;
 use kvcore::{Event, Level};
 
-use super::rebuilds::{damage, is_healed, value, with_keys};
+use super::rebuilds::{damage, is_healed, notice, offers_snapshot, value, with_keys};
 use super::seeds::{run_all, seeds};
 use super::test_cluster::{PARTITION, TestCluster, group};
 use crate::simulation::profile::{FaultWeights, MICROS, MILLIS, Profile, SECONDS};
+use crate::simulation::world::SimEvent;
 use crate::simulation::{Setup, World, run};
 
 const SEEDS: u64 = 72;
@@ -103,6 +104,49 @@ fn a_replica_that_has_missed_a_discard_waits_for_its_snapshot_after_a_restart() 
     let waiting = promised(&cluster.world);
     assert_eq!(waiting.len(), 2);
     waiting.into_iter().for_each(|node| restart_with_readable_rows(&mut cluster, node));
+    assert_heals_with(cluster, None);
+}
+
+/// A discard keeps the log, so the snapshot is recent enough for the followers. It has the lost key.
+#[test]
+fn a_snapshot_whose_build_outlasts_a_discard_is_not_offered() {
+    let mut cluster = with_keys(0);
+    let leader = cluster.leader();
+    let [first, second] = cluster.followers()[..] else { panic!("two followers") };
+    damage(&mut cluster, first, "b");
+    notice(&mut cluster, first);
+
+    while !offers_snapshot(&cluster.world, leader) {
+        cluster.world.step().expect("no invariant is violated");
+    }
+    let ends_build =
+        |it: &SimEvent| matches!(it, SimEvent::Deliver { event: Event::SnapshotBuilt { .. }, .. });
+    let end_of_build = cluster.world.take_event(ends_build).expect("the build is in progress");
+    let summary = |world: &World| world.summary(leader, group()).expect("it holds a replica");
+    let index = summary(&cluster.world).applied;
+    let files =
+        |world: &World| Vec::from_iter(world.nodes[leader].disk.snapshot_files.keys().copied());
+    let [obsolete] = files(&cluster.world)[..] else { panic!("one snapshot") };
+
+    for node in [leader, second] {
+        damage(&mut cluster, node, "b");
+        notice(&mut cluster, node);
+    }
+    cluster
+        .wait_within(20 * SECONDS, "the lost key", |world| !summary(world).unreadable.is_empty());
+    let discard = Discard { partition: PARTITION, evicted: Vec::new() };
+    cluster.world.deliver(leader, Event::DiscardUnreadable(discard));
+    cluster.wait_within(20 * SECONDS, "the discard", |world| !summary(world).is_damaged);
+    // The followers request their snapshots.
+    cluster.run(3 * SECONDS);
+    assert!(
+        summary(&cluster.world).first <= index.next(),
+        "the log no longer follows the snapshot"
+    );
+
+    cluster.world.after(0, end_of_build);
+    cluster.run(20 * MILLIS);
+    assert!(!files(&cluster.world).contains(&obsolete), "the obsolete snapshot is on offer");
     assert_heals_with(cluster, None);
 }
 
