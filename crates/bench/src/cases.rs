@@ -21,6 +21,7 @@ mod multiplexing;
 mod observe;
 mod overwrite;
 mod partitions;
+mod reads;
 mod resilience;
 mod shim;
 mod slow_reads;
@@ -166,6 +167,7 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::BackupNodes => backup::many_nodes(&mut run),
         Case::Multiplexing => multiplexing::run(&mut run),
         Case::Systems => systems::run(&mut run, options.table.as_deref()),
+        Case::Reads => reads::run(&mut run, options.baseline.as_deref()),
         Case::Shards => cpu::shards(&mut run),
         Case::Plain => transactions::plain::alone(&mut run, options.baseline.as_deref()),
         Case::Uniform => transactions::plain::uniform(&mut run, options.baseline.as_deref()),

@@ -78,7 +78,7 @@ struct Args {
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
     /// Directory with the kvnode and kvctl of an earlier release, for the cases `baseline`,
-    /// `backup`, `join`, `plain`, `uniform`, `pipelines` and `large-values`.
+    /// `backup`, `join`, `plain`, `uniform`, `reads`, `pipelines` and `large-values`.
     #[arg(long, value_name = "DIR")]
     baseline: Option<PathBuf>,
     /// File for the HTML page; the results are written next to it as JSON.

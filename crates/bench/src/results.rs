@@ -92,6 +92,8 @@ pub enum Case {
     Baseline,
     /// Eight shards compared with one.
     Shards,
+    /// Linearizable gets through each interface, compared with the binaries in --baseline.
+    Reads,
     /// The Rust client with and without multiplexing.
     Multiplexing,
     /// The Rust client, plain HTTP and the Redis port, compared with etcd, Kvrocks and Valkey.
@@ -170,7 +172,9 @@ impl Case {
             | Self::Follow
             | Self::FollowCost
             | Self::FollowRestore => Part::Scale,
-            Self::Baseline | Self::Shards | Self::Multiplexing | Self::Systems => Part::Cpu,
+            Self::Baseline | Self::Shards | Self::Reads | Self::Multiplexing | Self::Systems => {
+                Part::Cpu
+            }
             Self::Plain
             | Self::Uniform
             | Self::BesideTransactions
@@ -222,6 +226,7 @@ impl Case {
             Self::Background => "Background work at 20% of the peak load",
             Self::ManyPartitions => "4,096 partitions against 256",
             Self::Baseline => "Requests against an earlier release",
+            Self::Reads => "Linearizable gets against an earlier release",
             Self::Shards => "Eight shards against one",
             Self::Multiplexing => "Concurrent calls that share a request",
             Self::Systems => "Against etcd, Kvrocks and Valkey",

@@ -145,7 +145,7 @@ pub fn cpu(samples: &[Sample]) -> f64 {
         / total_rate(samples)
 }
 
-fn record_ratio(run: &mut Run, name: &str, (micros, other): (f64, f64), ratio_max: f64) {
+pub fn record_ratio(run: &mut Run, name: &str, (micros, other): (f64, f64), ratio_max: f64) {
     let text = format!("{:.2} times ({micros:.1} against {other:.1} µs)", micros / other);
     run.record_with_target(
         name,

@@ -31,6 +31,7 @@ mod clients;
 pub mod transfers;
 pub mod wide;
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -42,6 +43,7 @@ use crate::cluster::{Cluster, ClusterConfig};
 
 /// One-way delay between nodes, each of which has its own zone.
 const ZONE_DELAY: Duration = Duration::from_millis(5);
+const NEAR_ZONE_DELAY: Duration = Duration::from_millis(1);
 const SYNC_DELAY: Duration = Duration::from_millis(20);
 /// The nodes' client ports, relative to the first. `kvctl dev up` chooses them.
 const NODE_OFFSETS: [u16; 3] = [0, 10, 20];
@@ -54,14 +56,25 @@ const PROXY_OFFSET: u16 = 3;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Delay {
     None,
+    NearZones,
     Zones,
     Syncs,
 }
 
 impl Delay {
-    fn name(self) -> String {
+    /// Returns the one-way delay between nodes.
+    fn between_zones(self) -> Option<Duration> {
+        match self {
+            Self::None | Self::Syncs => None,
+            Self::NearZones => Some(NEAR_ZONE_DELAY),
+            Self::Zones => Some(ZONE_DELAY),
+        }
+    }
+
+    pub fn name(self) -> String {
         match self {
             Self::None => "no delay".to_owned(),
+            Self::NearZones => format!("{} ms between zones", NEAR_ZONE_DELAY.as_millis()),
             Self::Zones => format!("{} ms between zones", ZONE_DELAY.as_millis()),
             Self::Syncs => format!("{} ms syncs", SYNC_DELAY.as_millis()),
         }
@@ -69,8 +82,8 @@ impl Delay {
 }
 
 /// A cluster that serves the Redis protocol, and what delays it.
-struct Setup {
-    cluster: Cluster,
+pub struct Setup {
+    pub cluster: Cluster,
     redis_ports: [u16; 3],
     _proxies: Vec<Proxy>,
     _shim: Shim,
@@ -78,15 +91,26 @@ struct Setup {
 
 impl Setup {
     /// Starts a cluster. Clusters that run at the same time need different indexes.
-    fn start(run: &Run, index: u16, delay: Delay, node_arguments: &[&str]) -> Result<Self> {
-        let config = run.session.config.clone();
+    pub fn start(run: &Run, index: u16, delay: Delay, node_arguments: &[&str]) -> Result<Self> {
+        Self::of(run, &run.session.config.binaries, index, delay, node_arguments)
+    }
+
+    /// Like [`Setup::start`], with the binaries in a directory.
+    pub fn of(
+        run: &Run,
+        binaries: &Path,
+        index: u16,
+        delay: Delay,
+        node_arguments: &[&str],
+    ) -> Result<Self> {
+        let config = ClusterConfig { binaries: binaries.to_owned(), ..run.session.config.clone() };
         let (port, dir) = (config.port + 100 * index, config.dir.join(format!("zipfian-{index}")));
         let ports = |offset: u16| NODE_OFFSETS.map(|node| port + node + offset);
         std::fs::create_dir_all(&dir)?;
         let (shim, mut proxies) = (Shim::build(&dir)?, Vec::new());
-        if delay == Delay::Zones {
+        if let Some(delay) = delay.between_zones() {
             for (proxy, peer) in ports(PROXY_OFFSET).into_iter().zip(ports(PEER_OFFSET)) {
-                proxies.push(Proxy::start(proxy, peer, ZONE_DELAY)?);
+                proxies.push(Proxy::start(proxy, peer, delay)?);
             }
             shim.redirect(ports(PEER_OFFSET), ports(PROXY_OFFSET))?;
         }
@@ -95,7 +119,9 @@ impl Setup {
         let cluster = cpu::start(&config, "ringkv", &arguments)?;
         match delay {
             Delay::None => {}
-            Delay::Zones => ensure!(proxies.iter().any(Proxy::is_used), "no link is delayed"),
+            Delay::NearZones | Delay::Zones => {
+                ensure!(proxies.iter().any(Proxy::is_used), "no link is delayed")
+            }
             Delay::Syncs => shim.delay_syncs(SYNC_DELAY)?,
         }
         Ok(Self { cluster, redis_ports: ports(REDIS_OFFSET), _proxies: proxies, _shim: shim })
