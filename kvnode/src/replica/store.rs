@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::partition::{Command, WriteOutcome};
-use kvcore::routing::rounds::WaitingRead;
+use kvcore::transaction::serve::rounds::WaitingRead;
 use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Rejection, Reply};
 use placement::{NodeId, PartitionId};
 use storage::{CacheLookup, Database, ReadPoint, StorageError, chain};

@@ -1,4 +1,4 @@
-//! Connects the [rounds that confirm leaders](kvcore::routing::rounds) to the transport, and adds this
+//! Connects the [rounds that confirm leaders](kvcore::transaction::serve::rounds) to the transport, and adds this
 //! node's confirmation to the reads that it forwards.
 
 use std::sync::Arc;
@@ -6,7 +6,9 @@ use std::time::Instant;
 
 use futures_util::stream;
 use kvcore::Level;
-use kvcore::routing::rounds::{self, Confirmations, ROUND_READS_MAX, Voters, WaitingRead};
+use kvcore::transaction::serve::rounds::{
+    self, Confirmations, ROUND_READS_MAX, Voters, WaitingRead,
+};
 use placement::{NodeId, PartitionId};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::yield_now;

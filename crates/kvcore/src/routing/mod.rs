@@ -7,14 +7,12 @@
 //! - The view decides which node to try. Raft decides whether that node may serve the request.
 //!
 //! [`route`] is the loop, and [`candidates`] chooses its nodes. [`reads`] has the shortcuts of
-//! linearizable reads, [`rounds`] confirms their leaders, and [`shared`] lets identical calls share a
-//! response.
+//! linearizable reads, and [`shared`] lets identical calls share a response.
 
 pub mod candidates;
 mod policy;
 mod read_attempts;
 pub mod reads;
-pub mod rounds;
 mod route;
 pub mod shared;
 

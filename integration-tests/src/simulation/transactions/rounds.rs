@@ -1,11 +1,11 @@
-//! Runs the [rounds that confirm leaders](kvcore::routing::rounds) in a simulated process.
+//! Runs the [rounds that confirm leaders](kvcore::transaction::serve::rounds) in a simulated process.
 
 use std::time::Instant;
 
 use futures_util::stream;
 use kvcore::quorum::LeaderConfirmation;
-use kvcore::routing::rounds::{self, Confirmations, Voters, WaitingRead};
 use kvcore::transaction::runtime::{Runtime, timeout_at};
+use kvcore::transaction::serve::rounds::{self, Confirmations, Voters, WaitingRead};
 use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};

@@ -7,7 +7,6 @@ use kvcore::listing::{KeyRange, ScanResult};
 use kvcore::partition::transaction::{Holder, Lock};
 use kvcore::partition::{Command, Prefixes, WriteOutcome};
 use kvcore::quorum::LeaderConfirmation;
-use kvcore::routing::rounds::Confirmations;
 use kvcore::routing::{
     self, Attempt, AttemptResult, CallError, NotSent, Policy, RequestOptions, RouteError,
 };
@@ -15,6 +14,7 @@ use kvcore::transaction::StepError;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::timeout_at;
 use kvcore::transaction::serve;
+use kvcore::transaction::serve::rounds::Confirmations;
 use kvcore::watch::events::{EventCursor, EventsFound};
 use kvcore::{GroupId, LogIndex, Overload, Rejection};
 use placement::{NodeId, PartitionId};

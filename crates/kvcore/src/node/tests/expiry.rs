@@ -324,6 +324,7 @@ fn a_new_leader_serves_no_key_that_can_expire_while_it_has_only_its_own_clock() 
         let read = trio.send(leader, |reply| Event::Read { partition: PARTITION, reply });
         trio.run_for(Duration::from_millis(200));
         assert_eq!(trio.reply(read).is_some(), is_served);
+        assert_eq!(trio.gate(leader, group()).begin_unconfirmed_read().is_some(), is_served);
 
         trio.loses_heartbeats = false;
         assert_eq!(trio.run_until("the reply", |trio| trio.reply(read)), Reply::Readable);

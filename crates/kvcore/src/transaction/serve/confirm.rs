@@ -4,7 +4,7 @@
 //!
 //! 1. A lease, if the cluster has enabled them.
 //! 2. The leader itself, with the confirmation of the voter that has forwarded the read.
-//! 3. A [round between the nodes](crate::routing::rounds).
+//! 3. A [round between the nodes](super::rounds).
 //! 4. The core's ReadIndex round. It also waits for what the others cannot, such as the first commit of a
 //!    term, and it names the new leader.
 
@@ -13,11 +13,11 @@ use std::time::Instant;
 use placement::{NodeId, PartitionId};
 
 use super::Store;
+use super::rounds::{ROUND_TIMEOUT, WaitingRead};
 use crate::level::Level;
 use crate::quorum::{Followers, LeaderConfirmation};
 use crate::read_gate::{ReadGate, ReadTicket, UnconfirmedRead};
 use crate::rejection::Rejection;
-use crate::routing::rounds::{ROUND_TIMEOUT, WaitingRead};
 use crate::transaction::runtime::timeout_at;
 
 /// Begins a read. Fails unless this replica is the leader.

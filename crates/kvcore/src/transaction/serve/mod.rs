@@ -4,6 +4,7 @@
 //! writes to the log only to record that a value has expired.
 //!
 //! - `confirm`: getting a ticket.
+//! - [`rounds`]: asking the followers for confirmations.
 //! - `key`: reads of one key.
 //! - `memory`: the reads of one key that need only memory.
 //! - `snapshot`: reads of several keys of a partition.
@@ -13,6 +14,7 @@ mod confirm;
 mod key;
 mod locks;
 mod memory;
+pub mod rounds;
 mod snapshot;
 
 use std::sync::Arc;
@@ -29,6 +31,7 @@ pub use self::locks::{
     Holders, is_uncommitted, lock_deadline, reject_if_stuck, wait_for_holders, wait_for_key,
 };
 pub use self::memory::{Cached, may_be_locked, read_from_memory};
+use self::rounds::WaitingRead;
 pub use self::snapshot::{Filter, Found, Query, QueryError, Rows, SharedLimit, read_snapshot};
 use super::runtime::{Observation, Runtime};
 use crate::ids::Generation;
@@ -36,7 +39,6 @@ use crate::overload::Overload;
 use crate::partition::transaction::{Holder, Lock};
 use crate::read_gate::{ReadGate, ReadTicket};
 use crate::rejection::Rejection;
-use crate::routing::rounds::WaitingRead;
 use crate::time::Time;
 use crate::write_delay::WriteDelay;
 
@@ -58,7 +60,7 @@ pub trait Store: Runtime {
     /// Returns whether the cluster has enabled leases.
     fn has_leases(&self) -> bool;
 
-    /// Passes a read to this node's [rounds](crate::routing::rounds::run).
+    /// Passes a read to this node's [rounds](rounds::run).
     fn queue_for_round(&self, read: WaitingRead);
 
     /// Starts a read if the lease is valid, and requests a renewal if the lease expires soon.
