@@ -12,7 +12,10 @@ use crate::report::{RaftReport, Reports};
 /// replicas cannot use that replica's rows, so their ranges may be too wide.
 #[must_use]
 pub fn stuck_partitions(reports: &Reports) -> BTreeMap<PartitionId, (NodeId, &RaftReport)> {
-    let rank = |raft: &RaftReport| (raft.applied, !raft.is_damaged, !raft.unreadable.is_empty());
+    // A replica that has promised to wait for a discarder ignores the command to discard.
+    let rank = |raft: &RaftReport| {
+        (raft.applied, !raft.is_damaged, !raft.unreadable.is_empty(), !raft.needs_snapshot)
+    };
 
     let mut furthest: BTreeMap<PartitionId, (NodeId, &RaftReport)> = BTreeMap::new();
     for (node, report) in reports {

@@ -21,7 +21,7 @@ pub use self::overlay::Overlay;
 pub use self::rows::{Page, RowKey, RowQuery, RowRange};
 use crate::codec::Since;
 use crate::configuration::{Configuration, Member};
-use crate::ids::{Generation, LogIndex, ReplicaId};
+use crate::ids::{Generation, LogIndex, LogPosition, ReplicaId};
 use crate::partition::PartitionState;
 
 /// A damaged replica's request for the state of another member.
@@ -33,6 +33,9 @@ pub struct SurveyQuery {
     /// Asks the member to promise that it will wait for a snapshot.
     #[serde(with = "Since::<19>")]
     pub discard: Option<DiscardIntent>,
+    /// The last entry that was truncated from the sender's log, if the sender leads.
+    #[serde(with = "Since::<19>")]
+    pub leader_truncated: Option<LogPosition>,
 }
 
 /// The state of a replica that is about to discard rows.
@@ -68,7 +71,8 @@ pub struct ReplicaState {
 pub enum DataState {
     /// No damage is known.
     Healthy,
-    /// Some rows are unreadable. The others are right.
+    /// The readable rows are right, but the replica needs a snapshot: some rows are unreadable, or its
+    /// damaged leader's log cannot reach it.
     Damaged,
     /// Even the readable rows may be wrong.
     Untrusted,

@@ -1,13 +1,14 @@
 //! I25: a discard loses only the unreadable keys, and no replica continues with them.
 
 use bytes::Bytes;
+use kvcore::group::GroupSummary;
 use kvcore::partition::Condition;
 use kvcore::rebuild::Discard;
-use kvcore::{Event, Level};
+use kvcore::{Event, Level, LogIndex};
 
 use super::rebuilds::{damage, is_healed, notice, offers_snapshot, value, with_keys};
 use super::seeds::{run_all, seeds};
-use super::test_cluster::{PARTITION, TestCluster, group};
+use super::test_cluster::{PARTITION, TestCluster, group, serving_leader};
 use crate::simulation::profile::{FaultWeights, MICROS, MILLIS, Profile, SECONDS};
 use crate::simulation::world::SimEvent;
 use crate::simulation::{Setup, World, run};
@@ -159,8 +160,7 @@ fn a_replica_that_has_promised_starts_no_discard_of_its_own() {
     cluster.world.kill(discarder, 0);
     cluster.run(MILLIS);
 
-    let discard = Discard { partition: PARTITION, evicted: Vec::new() };
-    cluster.world.deliver(waiting[0], Event::DiscardUnreadable(discard));
+    discard_on(&mut cluster, waiting[0]);
     cluster.run(20 * SECONDS);
     assert_eq!(cluster.world.counters.discard_promises, 2);
 
@@ -196,4 +196,148 @@ fn a_replica_whose_read_error_passes_after_its_promise_supplies_the_rows() {
     restart_with_readable_rows(&mut cluster, readable);
 
     assert_heals_with(cluster, Some("new"));
+}
+
+fn summary(cluster: &TestCluster, node: usize) -> GroupSummary {
+    cluster.world.summary(node, group()).expect("it has a replica")
+}
+
+/// Writes a few large values, until the leader has truncated the entry after `index`.
+fn truncate_past(cluster: &mut TestCluster, leader: usize, index: LogIndex) {
+    while summary(cluster, leader).first <= index.next() {
+        cluster.write(leader, "c", &"x".repeat(512));
+    }
+}
+
+fn lose_key(cluster: &mut TestCluster, nodes: [usize; 2], key: &str) {
+    nodes.into_iter().for_each(|node| damage(cluster, node, key));
+    nodes.into_iter().for_each(|node| notice(cluster, node));
+}
+
+fn restart(cluster: &mut TestCluster, node: usize) {
+    cluster.world.nodes[node].down_until = 0;
+    cluster.start(node);
+}
+
+fn discard_on(cluster: &mut TestCluster, node: usize) {
+    let discard = Discard { partition: PARTITION, evicted: Vec::new() };
+    cluster.world.deliver(node, Event::DiscardUnreadable(discard));
+}
+
+#[test]
+fn a_damaged_leader_replicates_to_a_follower_whose_snapshot_was_never_acknowledged() {
+    let mut cluster = with_keys(0);
+    let leader = cluster.leader();
+    let [lagging, other] = cluster.followers()[..] else { panic!("two followers") };
+    let acknowledged = summary(&cluster, lagging).last;
+    cluster.world.kill(lagging, 600 * SECONDS);
+    truncate_past(&mut cluster, leader, acknowledged);
+
+    restart(&mut cluster, lagging);
+    cluster.wait_until("the snapshot", |world| {
+        world.summary(lagging, group()).is_some_and(|it| it.applied > acknowledged)
+    });
+    let installed = summary(&cluster, lagging).last;
+    cluster.world.kill(lagging, 600 * SECONDS);
+    cluster.write(leader, "b", "new");
+    cluster.run(300 * MILLIS);
+    lose_key(&mut cluster, [leader, other], "b");
+    cluster.run(10 * SECONDS);
+
+    assert_eq!(cluster.leader(), leader);
+    assert!(summary(&cluster, leader).first <= installed.next());
+    restart(&mut cluster, lagging);
+    assert_heals_with(cluster, Some("new"));
+}
+
+#[test]
+fn a_deposed_leader_with_a_long_uncommitted_log_does_not_block_a_discard() {
+    let mut cluster = with_keys(0);
+    let deposed = cluster.leader();
+    let [first, second] = cluster.followers()[..] else { panic!("two followers") };
+    let committed = summary(&cluster, deposed).last;
+    cluster.isolate(deposed);
+    for _ in 0..150 {
+        cluster.put(deposed, "c", "lost");
+        cluster.run(4 * MILLIS);
+    }
+
+    cluster.wait_until("a new leader", |world| {
+        serving_leader(world, group()).is_some_and(|it| it != deposed)
+    });
+    let leader = cluster.leader();
+    cluster.write(leader, "b", "new");
+    truncate_past(&mut cluster, leader, committed);
+    cluster.run(SECONDS);
+    lose_key(&mut cluster, [first, second], "b");
+    assert!(summary(&cluster, deposed).last >= summary(&cluster, leader).applied);
+
+    cluster.world.network.heal();
+    cluster.run(15 * SECONDS);
+    cluster.world.discard_unreadable();
+    assert_heals_with(cluster, None);
+}
+
+#[test]
+fn a_follower_that_only_the_discarders_log_reaches_does_not_block_a_discard() {
+    let mut cluster = with_keys(0);
+    let discarder = cluster.leader();
+    let [lagging, repaired] = cluster.followers()[..] else { panic!("two followers") };
+    let next = summary(&cluster, lagging).last.next();
+    cluster.world.kill(lagging, 600 * SECONDS);
+    cluster.write(discarder, "b", "new");
+
+    damage(&mut cluster, repaired, "a");
+    notice(&mut cluster, repaired);
+    cluster.wait_until("the repair", is_healed);
+    cluster.run(SECONDS);
+    cluster.transfer(discarder, repaired);
+    cluster.wait_until("a new leader", |world| serving_leader(world, group()) == Some(repaired));
+    lose_key(&mut cluster, [discarder, repaired], "b");
+    restart(&mut cluster, lagging);
+    cluster.run(15 * SECONDS);
+
+    assert_eq!(cluster.leader(), repaired);
+    assert!(summary(&cluster, discarder).first <= next && next < summary(&cluster, repaired).first);
+    discard_on(&mut cluster, discarder);
+    assert_heals_with(cluster, None);
+}
+
+#[test]
+fn a_discarder_that_is_damaged_again_before_it_sends_a_snapshot_can_discard_again() {
+    for discarder in 0..3 {
+        let mut cluster = with_keys(0);
+        (0..3).for_each(|node| damage(&mut cluster, node, "b"));
+        (0..3).for_each(|node| notice(&mut cluster, node));
+        cluster.run(10 * SECONDS);
+        discard_on(&mut cluster, discarder);
+        cluster.wait_within(10 * SECONDS, "the discard", |world| {
+            world.summary(discarder, group()).is_some_and(|it| !it.is_damaged)
+        });
+
+        damage(&mut cluster, discarder, "c");
+        notice(&mut cluster, discarder);
+        cluster.run(10 * SECONDS);
+        assert_eq!(promised(&cluster.world).len(), 2);
+        cluster.world.discard_unreadable();
+        assert_heals_with(cluster, None);
+    }
+}
+
+#[test]
+fn a_replica_that_has_missed_a_discard_promises_the_next_discarder() {
+    let mut cluster = about_to_discard();
+    cluster.wait_until("the discard", |world| world.counters.discards > 0);
+    let [absent, next] = promised(&cluster.world)[..] else { panic!("two promises") };
+    let first = 3 - absent - next;
+    cluster.world.kill(absent, 600 * SECONDS);
+    cluster.wait_within(20 * SECONDS, "a snapshot", |world| promised(world).is_empty());
+    cluster.run(SECONDS);
+
+    lose_key(&mut cluster, [first, next], "c");
+    restart(&mut cluster, absent);
+    cluster.run(10 * SECONDS);
+    assert_eq!(promised(&cluster.world), [absent]);
+    discard_on(&mut cluster, next);
+    assert_heals_with(cluster, None);
 }

@@ -45,6 +45,12 @@ impl<R> Replica<R> {
         query: SurveyQuery,
         turn: &mut Turn<'_, R>,
     ) {
+        if let Some(truncated) = query.leader_truncated
+            && self.raft.leader_node() == Some(from)
+        {
+            self.rebuilder.note_leader_truncated(&self.raft, truncated);
+        }
+
         let is_sender = |intent: &DiscardIntent| {
             self.raft.node_of(intent.discarder) == Some(from) && from != node
         };
@@ -67,7 +73,9 @@ impl<R> Replica<R> {
     fn promise(&mut self, own: &ReplicaState, intent: DiscardIntent, turn: &mut Turn<'_, R>) {
         let need = Some(SnapshotNeed::Discard(intent.discarder));
         if self.raft.snapshot_need() != need {
-            let is_free = self.raft.snapshot_need().is_none()
+            // A replica that has missed a discard needs a snapshot anyway, so its promise may move on.
+            let has_missed_discard = own.state.discards < intent.discards;
+            let is_free = (self.raft.snapshot_need().is_none() || has_missed_discard)
                 && own.data != DataState::Untrusted
                 && !self.rebuilder.has_started_discard();
             // raft-rs installs a complete snapshot in this turn.

@@ -99,6 +99,9 @@ impl<R> Replica<R> {
             self.rebuilder.is_request_futile = self.is_request_futile(&others);
             let damaged = others.iter().filter(|other| other.data != DataState::Healthy);
             self.rebuilder.damaged = damaged.map(|other| other.source.member.replica).collect();
+            for other in &others {
+                self.raft.probe_if_reachable(other.source.member.replica, other.last);
+            }
             self.review_promise(&others, turn);
             self.rebuild_if_needed(&others, turn);
         }
@@ -148,6 +151,10 @@ impl<R> Replica<R> {
             _ if self.raft.is_set_aside() => DataState::Untrusted,
             Some(Damage::Untrusted) => DataState::Untrusted,
             Some(Damage::Unreadable | Damage::BlocksApply) => DataState::Damaged,
+            // Nobody may wait for this replica to catch up. An empty one has nothing to promise.
+            None if log.last() > LogIndex(0) && self.rebuilder.is_cut_off(&self.raft) => {
+                DataState::Damaged
+            }
             None => DataState::Healthy,
         };
 

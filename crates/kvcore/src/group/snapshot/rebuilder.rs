@@ -10,7 +10,7 @@ use placement::NodeId;
 use crate::event::Effect;
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
-use crate::ids::{Generation, ReplicaId, SyncId};
+use crate::ids::{Generation, LogPosition, ReplicaId, SyncId, Term};
 use crate::level::Level;
 use crate::message::PeerMessage;
 use crate::rebuild::{
@@ -41,6 +41,8 @@ pub(crate) struct Rebuilder {
     pub damaged: Vec<ReplicaId>,
     /// See [`SurveyQuery::tag`].
     tag: u64,
+    /// The term of the last survey by a leader, and its [`SurveyQuery::leader_truncated`].
+    leader_truncated: Option<(Term, LogPosition)>,
 }
 
 #[derive(Debug, Default)]
@@ -142,7 +144,27 @@ impl Rebuilder {
             truncated: log.record.truncated.index,
         };
         let is_discarding = self.is_discarding() && level >= Level::DURABLE_DISTRUST;
-        SurveyQuery { tag: self.tag, discard: is_discarding.then_some(intent) }
+        let is_leader = raft.is_leader() && level >= Level::DURABLE_DISTRUST;
+        SurveyQuery {
+            tag: self.tag,
+            discard: is_discarding.then_some(intent),
+            leader_truncated: is_leader.then_some(log.record.truncated),
+        }
+    }
+
+    /// Records where the log of this replica's damaged leader starts.
+    pub fn note_leader_truncated(&mut self, raft: &RaftGroup, truncated: LogPosition) {
+        self.leader_truncated = Some((raft.term(), truncated));
+    }
+
+    /// Returns whether this replica can follow its damaged leader only by a snapshot. The length of its
+    /// log does not show that, because the uncommitted entries may conflict with the leader's.
+    pub fn is_cut_off(&self, raft: &RaftGroup) -> bool {
+        self.leader_truncated.is_some_and(|(term, truncated)| {
+            term == raft.term()
+                && raft.committed() < truncated.index
+                && raft.log().term_of(truncated.index) != Some(truncated.term)
+        })
     }
 
     /// Starts the survey in progress again, under a new tag.

@@ -40,6 +40,23 @@ impl RaftGroup {
         !self.is_damaged() || turn.level < Level::MERGED_REBUILDS
     }
 
+    /// Makes this leader probe a follower that seems to need a snapshot, if the follower's log ends at
+    /// `last` and so may reach the local log. After a lost acknowledgement of a snapshot, raft-rs would
+    /// only send another snapshot, which a damaged leader cannot build.
+    pub fn probe_if_reachable(&mut self, follower: ReplicaId, last: LogIndex) {
+        let truncated = self.log().record.truncated.index;
+        if !self.is_leader() || !self.is_cut_off(follower) || last < truncated {
+            return;
+        }
+
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(follower.get())
+            && progress.state != ProgressState::Snapshot
+        {
+            progress.become_probe();
+            progress.next_idx = truncated.next().get();
+        }
+    }
+
     /// Treats a follower as lacking the snapshot that is being sent to it. A damaged follower may
     /// have the whole log, and its transfer would then look complete before it has begun. Lowering
     /// the match index is safe, because a snapshot holds only committed entries.
