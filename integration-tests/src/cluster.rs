@@ -49,6 +49,8 @@ pub struct ClusterOptions {
     pub arguments: Vec<String>,
     /// The disk shim to preload into every node.
     pub preload: Option<crate::shim::Shim>,
+    /// Whether the initial nodes serve the [Redis protocol](Node::redis_address).
+    pub serves_redis: bool,
     /// Whether each node gets a [clock](Node::clock) of its own, which tests can shift and stop.
     pub has_own_clocks: bool,
     /// Whether nodes and clients use credentials. `RINGKV_SECURE=1` makes this the default for all
@@ -65,6 +67,7 @@ impl Default for ClusterOptions {
             binary: None,
             arguments: Vec::new(),
             preload: None,
+            serves_redis: false,
             has_own_clocks: false,
             is_secure: std::env::var_os("RINGKV_SECURE").is_some(),
         }
@@ -121,6 +124,7 @@ impl Cluster {
             if let Some(shim) = &options.preload {
                 node.set_environment(shim.environment(&node.name)?);
             }
+            node.redis = options.serves_redis.then(ports::reserve).transpose()?;
             node.clock = options.has_own_clocks.then(Clock::build).transpose()?;
         }
         let endpoints: Vec<Endpoint> =

@@ -109,6 +109,8 @@ pub enum Event<R> {
     /// Retries failed snapshot transfers immediately, because the cause of their failure may be
     /// fixed.
     RetryTransfers,
+    /// The process has been [stalled](crate::stall). Rejects the writes that are not proposed yet.
+    Resumed,
     /// The result of [`Effect::ComputeDigest`].
     DigestComputed {
         group: GroupId,

@@ -50,6 +50,7 @@ pub mod settings;
 pub mod shard_message;
 pub mod shards;
 pub mod snapshot;
+pub mod stall;
 pub mod storage;
 #[cfg(any(test, feature = "test-store"))]
 #[path = "node/tests/store.rs"]

@@ -64,6 +64,9 @@ pub enum Overload {
     Admission,
     #[error("too many disk usage queries of this token are running on this node: retry later")]
     DiskUsageQueries,
+    /// The write has waited through a [stall](crate::stall). Never sent between nodes.
+    #[error("the node was stalled")]
+    Stall,
 }
 
 impl Overload {
@@ -96,12 +99,13 @@ impl Overload {
         Self::IdempotencyKeys,
         Self::Admission,
         Self::DiskUsageQueries,
+        Self::Stall,
     ];
 
     /// Returns whether a queue was full of work that is making progress, so that waiting helps.
     #[must_use]
     pub const fn is_back_pressure(self) -> bool {
-        !matches!(self, Self::StalledPartition)
+        !matches!(self, Self::StalledPartition | Self::Stall)
     }
 
     /// Returns the label for metrics.
@@ -136,6 +140,7 @@ impl Overload {
             Self::IdempotencyKeys => "idempotency_keys",
             Self::Admission => "admission",
             Self::DiskUsageQueries => "disk_usage_queries",
+            Self::Stall => "stall",
         }
     }
 }

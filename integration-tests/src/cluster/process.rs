@@ -48,6 +48,7 @@ pub struct Node {
     pub(super) location: Location,
     client: Reservation,
     pub(super) peer: Reservation,
+    pub(super) redis: Option<Reservation>,
     binary: Mutex<PathBuf>,
     pub(super) seeds: Vec<String>,
     arguments: Vec<String>,
@@ -83,6 +84,7 @@ impl Node {
             log_path: home.join("log"),
             client: ports::reserve()?,
             peer,
+            redis: None,
             binary: Mutex::new(binary),
             seeds: Vec::new(),
             arguments: Vec::new(),
@@ -135,6 +137,11 @@ impl Node {
     /// Returns the `host:port` for traffic between nodes.
     pub fn peer_address(&self) -> String {
         self.address(&self.peer)
+    }
+
+    /// Returns the `host:port` of the Redis protocol. Needs [`super::ClusterOptions::serves_redis`].
+    pub fn redis_address(&self) -> anyhow::Result<String> {
+        Ok(self.address(self.redis.as_ref().context("the node has no Redis port")?))
     }
 
     pub(super) fn client_port(&self) -> u16 {
@@ -192,7 +199,7 @@ impl Node {
             data_dir: self.data_dir.clone(),
             client_address: self.client_address(),
             peer_address: self.peer_address(),
-            redis_address: None,
+            redis_address: self.redis_address().ok(),
             credentials: self.credentials.as_ref().map(|all| all.join(&self.name)),
             seeds: self.seeds.clone(),
         };

@@ -104,6 +104,7 @@ mod sick_nodes;
 mod small_disks;
 mod stale_values;
 mod staleness;
+mod stalls;
 mod startup;
 mod status;
 mod timing;

@@ -25,6 +25,7 @@ use kvcore::message::PeerMessage;
 use kvcore::partition::Command;
 use kvcore::report::NodeStats;
 use kvcore::shard_message::ShardMessage;
+use kvcore::stall::{Arrival, is_client_write};
 use kvcore::{Event, GroupId, Incarnation, Overload, Rejection, ReplicaId, Reply, ShardId, Shards};
 use metrics::{Counter, counter};
 use placement::{Epoch, NodeId, PartitionId};
@@ -351,6 +352,18 @@ impl Drop for StopOnDrop {
     }
 }
 
+/// Rejects the client writes among `events` that arrived before `current`.
+pub(crate) fn reject_stale_writes(events: &mut Vec<Event<ReplyTo>>, current: Arrival) {
+    let is_stale = |event: &mut Event<ReplyTo>| match event {
+        Event::Write { command, reply, .. } => reply.arrival < current && is_client_write(command),
+        Event::Cluster { reply, .. } => reply.arrival < current,
+        _ => false,
+    };
+    for reply in events.extract_if(.., is_stale).filter_map(into_reply) {
+        reply.respond(Reply::Rejected(Rejection::DeadlineExceeded), None);
+    }
+}
+
 fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
     match event {
         Event::Write { reply, .. }
@@ -375,6 +388,7 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::SnapshotChunkReceived { .. }
         | Event::SnapshotReceived { .. }
         | Event::RetryTransfers
+        | Event::Resumed
         | Event::DigestComputed { .. }
         | Event::SizeEstimated { .. }
         | Event::ExpiredFound { .. }

@@ -9,6 +9,7 @@ use super::budget::Reservation;
 use crate::rpc::messages::PeerResponse;
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::clock;
+use crate::runtime::stall::{self, Arrival};
 use crate::transport::Responder;
 
 /// A reply channel. It enters the core with a request and comes back with the reply.
@@ -18,6 +19,7 @@ pub struct ReplyTo {
     reservation: Option<Reservation>,
     /// Until when a write may wait for a lock.
     pub(super) wait_until: Time,
+    pub(super) arrival: Arrival,
 }
 
 #[derive(Debug)]
@@ -36,14 +38,17 @@ impl ReplyTo {
     #[must_use]
     pub fn task(reservation: Option<Reservation>) -> (Self, oneshot::Receiver<TimedReply>) {
         let (sender, receiver) = oneshot::channel();
-        let destination = Destination::Task(sender);
-        (Self { destination, reservation, wait_until: Time::NEVER }, receiver)
+        (Self::new(Destination::Task(sender), reservation), receiver)
     }
 
     /// Creates a reply channel for a request from another node.
     #[must_use]
     pub fn peer(responder: Responder, reservation: Option<Reservation>) -> Self {
-        Self { destination: Destination::Peer(responder), reservation, wait_until: Time::NEVER }
+        Self::new(Destination::Peer(responder), reservation)
+    }
+
+    fn new(destination: Destination, reservation: Option<Reservation>) -> Self {
+        Self { destination, reservation, wait_until: Time::NEVER, arrival: stall::of_request() }
     }
 
     /// Makes a write stop waiting for locks shortly before its deadline, so that its client learns

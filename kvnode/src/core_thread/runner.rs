@@ -9,10 +9,11 @@ use storage::StoreHandle;
 use tokio::sync::oneshot;
 
 use super::effects::Executor;
-use crate::core_handle::{Activity, Input, ReplyTo};
+use crate::core_handle::{Activity, Input, ReplyTo, reject_stale_writes};
 use crate::runtime::clock;
 use crate::runtime::fatal::AbortOnPanic;
 use crate::runtime::memory::{Permit, Purpose};
+use crate::runtime::stall;
 
 /// Maximum inputs per turn: enough for many writes to share a sync, but few enough to keep turns
 /// short.
@@ -49,8 +50,15 @@ impl Runner {
         let mut next_clock_reading = clock::now();
         let mut permits = Vec::new();
         let mut log_memory = self.executor.core.memory().pool(Purpose::Log).charge(0);
+        let mut last_arrival = stall::current();
 
         while self.gather(&mut inputs, &mut events, &mut permits) {
+            let arrival = stall::current();
+            reject_stale_writes(&mut events, arrival);
+            if std::mem::replace(&mut last_arrival, arrival) < arrival {
+                events.insert(0, Event::Resumed);
+            }
+
             let began = clock::now();
             turn_events.record(events.len() as f64);
             if self.shard == 0 && began >= next_clock_reading {

@@ -62,6 +62,15 @@ pub struct ClientLimits {
     pub drain_timeout: Duration,
 }
 
+impl ClientLimits {
+    /// Returns the time from the start of a Redis command to its reply. Redis clients cannot state their
+    /// timeouts, and redis-py sends a command again after five seconds, the default `request_timeout`.
+    #[must_use]
+    pub fn redis_timeout(&self) -> Duration {
+        self.request_timeout / 4 * 3
+    }
+}
+
 impl Default for ClientLimits {
     fn default() -> Self {
         Self {

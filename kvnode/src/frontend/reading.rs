@@ -9,6 +9,7 @@ use tokio::time::timeout_at;
 
 use super::limits::ClientLimits;
 use crate::runtime::memory::Permit;
+use crate::runtime::stall::{self, Arrival};
 
 /// Minimum average rate of a request body, after an initial allowance of `body_pause_max`.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 10;
@@ -71,6 +72,7 @@ pub struct ChunkTimer {
     bytes: u64,
     progress: Progress,
     check_at: Instant,
+    arrival: Arrival,
 }
 
 impl ChunkTimer {
@@ -85,6 +87,7 @@ impl ChunkTimer {
             bytes: 0,
             progress: Progress::starting_at(0),
             check_at: started + Progress::CHECK_INTERVAL,
+            arrival: stall::current(),
         }
     }
 
@@ -114,18 +117,32 @@ impl ChunkTimer {
         memory: Option<&Permit>,
     ) -> Option<T> {
         let mut chunk = pin!(chunk);
-        let due_at = self.due_at().min(Instant::now() + self.pause_max);
+        let mut due_at = self.due_at().min(Instant::now() + self.pause_max);
         loop {
             if let Ok(chunk) = timeout_at(due_at.min(self.check_at).into(), &mut chunk).await {
                 return Some(chunk);
             }
             let now = Instant::now();
+            if stall::is_stale(self.arrival) {
+                self.restart(now);
+                due_at = self.due_at().min(now + self.pause_max);
+            }
+
             let is_stalled = self.progress.is_stalled(self.bytes);
             if now >= due_at || (is_stalled && memory.is_some_and(Permit::is_contended)) {
                 return None;
             }
             self.check_at = now + Progress::CHECK_INTERVAL;
         }
+    }
+
+    /// Starts the limits again after a stall of this process, which is not the client's fault.
+    fn restart(&mut self, now: Instant) {
+        let elapsed = now - std::mem::replace(&mut self.started, now);
+        self.deadline += elapsed;
+        self.first_chunk_due_at = self.first_chunk_due_at.map(|due_at| due_at + elapsed);
+        self.progress = Progress::starting_at(self.bytes);
+        self.arrival = stall::current();
     }
 
     /// Records the arrival of a chunk.

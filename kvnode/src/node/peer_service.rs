@@ -28,6 +28,7 @@ use crate::replica::store::LocalStore;
 use crate::router::Router;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{Identity, PeerRequest, PeerResponse};
+use crate::runtime::stall;
 use crate::snapshot::SnapshotSource;
 use crate::status::node_report::Reporter;
 use crate::transport::{PeerService, Responder};
@@ -327,7 +328,7 @@ impl PeerHandler {
         F: Future<Output = PeerResponse> + Send + 'static,
     {
         let executed = execute(self.router.store().clone());
-        tokio::spawn(async move { responder.respond(executed.await) });
+        tokio::spawn(stall::propagate(async move { responder.respond(executed.await) }));
     }
 
     fn view(&self, newer_than: Revision) -> PeerResponse {

@@ -16,6 +16,7 @@ use crate::core_handle::groups::GroupTable;
 use crate::observability::alarms::Alarms;
 use crate::runtime::clock;
 use crate::runtime::fatal::AbortOnPanic;
+use crate::runtime::stall::Heartbeat;
 use crate::transport::Peers;
 use crate::view::ViewHandle;
 
@@ -84,6 +85,7 @@ impl Watchdog {
         let mut findings = Findings::default();
         let mut awake_since = sample.began;
         let mut checked_at = sample.began;
+        let heartbeat = Heartbeat::start();
 
         loop {
             let pause = Duration::from_millis(rand::random_range(CHECK_MILLIS));
@@ -91,6 +93,7 @@ impl Watchdog {
                 return;
             }
 
+            heartbeat.beat();
             let previous_check = std::mem::replace(&mut checked_at, Instant::now());
             let overslept = previous_check.elapsed().saturating_sub(pause);
             let timeout = self.view.scaled(ELECTION_TIMEOUT);

@@ -1,6 +1,8 @@
 //! Decides how each command is executed: as plain reads and writes, as a transaction, or by the
 //! connection.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use kvcore::Level;
 use kvredis::operation::OperationKind;
@@ -24,6 +26,7 @@ pub struct Commands<'a> {
     pub server: &'a RedisServer,
     pub caller: &'a Caller,
     pub ticket: &'a Ticket,
+    pub deadline: Instant,
     pub quotas: &'a Quotas,
     pub session: &'a mut Session,
     /// The memory that the command has reserved for its reply.
@@ -42,6 +45,11 @@ impl RedisServer {
             self.require_level(operation.since())?;
         }
         Ok(call)
+    }
+
+    /// Returns the deadline of a command that starts now.
+    pub(super) fn next_deadline(&self) -> Instant {
+        Instant::now() + self.frontend.limits().redis_timeout()
     }
 
     /// Checks that all nodes can execute a command of this feature level.
@@ -80,17 +88,18 @@ impl Transactions<'_> {
         if is_hash_write || (operation.writes_by_type() && self.require_level().is_ok()) {
             return Box::pin(self.run_one(Call::Key(operation), step)).await;
         }
-        Keys::new(frontend, self.caller, self.ticket).execute_one(operation).await
+        self.keys().execute_one(operation).await
     }
 }
 
 impl<'a> Commands<'a> {
     pub fn keys(&self) -> Keys<'a> {
-        Keys::new(&self.server.frontend, self.caller, self.ticket)
+        self.transactions().keys()
     }
 
     pub fn transactions(&self) -> Transactions<'a> {
-        Transactions { server: self.server, caller: self.caller, ticket: self.ticket }
+        let Self { server, caller, ticket, deadline, .. } = *self;
+        Transactions { server, caller, ticket, deadline }
     }
 
     /// Executes a command. The futures are boxed so that frequent commands do not pay for the size

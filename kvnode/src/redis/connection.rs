@@ -14,6 +14,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use kvapi::batch::BATCH_BYTES_MAX;
 use kvapi::stream::Stream;
+use kvcore::Overload;
 use kvredis::transaction::Step;
 use kvredis::{Call, Parser, ParserLimits, ProtocolError, Reply, Request, call, rejection};
 use tokio::sync::watch;
@@ -22,7 +23,10 @@ use tokio::time::sleep;
 use self::input::READ_BYTES_MIN;
 use self::plan::Plan;
 use super::commands::Commands;
-use super::errors::{NOAUTH, abandoned, api_error_reply, in_pipeline, is_retryable};
+use super::errors::{
+    NOAUTH, abandoned, api_error_reply, in_pipeline, is_retryable, overloaded_reply,
+};
+use super::multi::Multi;
 use super::pipeline::{self, PipelinedCommand, Run};
 use super::serve::RedisServer;
 use super::session::Session;
@@ -39,7 +43,9 @@ use crate::frontend::slots::Slot;
 use crate::observability::clients::trace;
 use crate::observability::metrics::RedisOperation;
 use crate::observability::rejections;
+use crate::runtime::dated::DatedStream;
 use crate::runtime::memory::Permit;
+use crate::runtime::stall;
 
 /// Allowance for the parts of a request other than its value, so that a value of the maximum size
 /// still fits.
@@ -98,13 +104,15 @@ pub struct Connection {
     quotas: ConnectionQuotas,
     /// The memory reserved for large requests.
     request_memory: Option<Permit>,
+    /// How long the next request has waited for that memory.
+    memory_wait: Duration,
 }
 
 impl Connection {
     pub fn new(
         server: Arc<RedisServer>,
         slot: Arc<Slot>,
-        stream: Stream,
+        stream: DatedStream<Stream>,
         session: Session,
     ) -> Self {
         let value_bytes_max = server.frontend.limits().value_bytes_max;
@@ -131,6 +139,7 @@ impl Connection {
             running: 0,
             quotas: ConnectionQuotas::default(),
             request_memory: None,
+            memory_wait: Duration::ZERO,
         }
     }
 
@@ -252,9 +261,12 @@ impl Connection {
 
     /// Executes a request, along with any following requests that can join its `Run`.
     async fn handle_request(&mut self, request: Request) -> Result<(), End> {
+        let waited = std::mem::take(&mut self.memory_wait).max(stall::recent_pause());
         let error = match request {
             Request::Command(words) => {
-                let (result, _) = trace::run(pin!(self.execute(words))).await;
+                let arrival = self.socket.arrival_before(&self.input);
+                let executed = pin!(stall::scope(arrival, self.execute(words, waited)));
+                let (result, _) = trace::run(executed).await;
                 return result;
             }
             Request::TooLarge => BodyError::TooLarge { bytes_max: BATCH_BYTES_MAX },
@@ -265,7 +277,8 @@ impl Connection {
         self.flush_if_full().await
     }
 
-    async fn execute(&mut self, words: Vec<Bytes>) -> Result<(), End> {
+    /// Executes a command that has already `waited` for this node.
+    async fn execute(&mut self, words: Vec<Bytes>, waited: Duration) -> Result<(), End> {
         let shared_server = Arc::clone(&self.server);
         let server = &*shared_server;
         let caller = self.caller();
@@ -273,6 +286,8 @@ impl Connection {
         let quotas = self.quotas();
         let database = self.session.database;
         let started = Instant::now();
+        let timeout = server.frontend.limits().redis_timeout();
+        let mut deadline = started + timeout - waited.min(timeout / 4 * 3);
 
         let mut call = server.parse(&words, database);
         if let Ok(call) = &call {
@@ -284,29 +299,44 @@ impl Connection {
             finished::trace_key(call);
         }
 
+        let mut operation = operation_of(&call);
+        let may_write = matches!(operation, RedisOperation::Write);
+        if may_write && stall::is_request_stale() {
+            call = call.and_then(|call| self.reject_stale(call));
+        }
+
         if let Some(current) = call.as_ref().ok().and_then(Call::single_operation)
             && let Some(group) = self.next_group(current, &caller)
         {
-            let client = Transactions { server, caller: &caller, ticket: Ticket::NONE };
+            let client = Transactions { server, caller: &caller, ticket: Ticket::NONE, deadline };
             if Box::pin(self.execute_group(group, current, &words, client)).await {
                 return self.flush_if_full().await;
             }
-            // A TTL starts when its command is parsed.
-            call = server.parse(&words, database);
+
+            deadline = self.deadline_after_wait(deadline, may_write);
+            call = match Instant::now() < deadline {
+                // A TTL starts when its command is parsed.
+                true => server.parse(&words, database),
+                false => Err(overloaded_reply(&server.frontend, Overload::WriteQueue)),
+            };
         }
 
         let name = words.first().cloned().unwrap_or_default();
         let is_quit = call == Ok(Call::Session(call::Session::Quit));
-        let mut operation = operation_of(&call);
         let is_session = matches!(call, Ok(Call::Session(_) | Call::Control(_)));
         let follows_reply = self.socket.has_output();
 
         let cost = call.as_ref().ok().and_then(|call| self.cost_of(call, &words));
         let (call, ticket) = match (call, cost) {
-            (Ok(call), Some(cost)) => match Box::pin(self.admit(call, &words, cost)).await {
-                Ok((call, ticket)) => (Ok(call), ticket),
-                Err(error) => (Err(error), Ticket::NONE.clone()),
-            },
+            (Ok(call), Some(cost)) => {
+                let write_deadline = (may_write || self.pipelines_writes).then_some(deadline);
+                let admitted = Box::pin(self.admit(call, &words, cost, write_deadline)).await;
+                deadline = self.deadline_after_wait(deadline, may_write);
+                match admitted {
+                    Ok((call, ticket)) => (Ok(call), ticket),
+                    Err(error) => (Err(error), Ticket::NONE.clone()),
+                }
+            }
             (call, _) if self.is_pipelined() => (call, Ticket::UNMETERED),
             (call, _) => (call, Ticket::NONE.clone()),
         };
@@ -318,6 +348,7 @@ impl Connection {
             server,
             caller: &caller,
             ticket: &ticket,
+            deadline,
             quotas: &quotas,
             session,
             reply_memory,
@@ -336,7 +367,8 @@ impl Connection {
                 let reads = run.len() - writes;
                 self.pipelines_writes |= writes > 0;
 
-                let client = Transactions { server, caller: &caller, ticket: Ticket::NONE };
+                let client =
+                    Transactions { server, caller: &caller, ticket: Ticket::NONE, deadline };
                 let result = Box::pin(self.execute_run(run, client, &quotas)).await;
 
                 let counts = [(RedisOperation::Write, writes), (RedisOperation::Read, reads)];
@@ -375,19 +407,31 @@ impl Connection {
         self.flush_if_full().await
     }
 
+    /// Rejects a write that has waited through a stall. An open transaction is rejected at its `EXEC`.
+    fn reject_stale(&mut self, call: Call) -> Result<Call, Reply> {
+        if self.session.multi.is_open() {
+            if call != Call::Control(call::Control::Exec) {
+                return Ok(call);
+            }
+            self.session.multi = Multi::default();
+        }
+        Err(overloaded_reply(&self.server.frontend, Overload::Stall))
+    }
+
     /// Executes a `Run`, and sends the replies that are ready after each round.
     async fn execute_run(
         &mut self,
         commands: Vec<PipelinedCommand>,
-        client: Transactions<'_>,
+        mut client: Transactions<'_>,
         quotas: &Quotas,
     ) -> Result<(), End> {
         self.running = commands.len();
         let mut run = Run::new(commands);
         while self.running > 0 {
             let ticket = self.admit_round(&run).await;
-            let client = Transactions { ticket: &ticket, ..client };
-            self.socket.during(pin!(ticket.run(run.round(client, quotas)))).await;
+            let deadline = self.deadline_after_wait(client.deadline, false);
+            let admitted = Transactions { ticket: &ticket, deadline, ..client };
+            self.socket.during(pin!(ticket.run(run.round(admitted, quotas)))).await;
             drop(ticket);
 
             self.push_ready(&mut run);
@@ -399,6 +443,7 @@ impl Connection {
                 }
                 return Err(end);
             }
+            client.deadline = self.server.next_deadline();
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use kvapi::ProblemCode;
 use kvapi::problem::{Outcome, Retry};
+use kvcore::Overload;
 use kvredis::strings::{FORBIDDEN, TOO_LONG};
 use kvredis::{FailureKind, Reply};
 
@@ -107,6 +108,11 @@ pub fn request_error_reply(frontend: &Frontend, error: RequestError) -> Reply {
         return Reply::failure(FailureKind::Overloaded, rejection.into_problem().detail);
     }
     api_error_reply(rejection)
+}
+
+/// Returns the error for a command that this node rejects before it has started.
+pub fn overloaded_reply(frontend: &Frontend, cause: Overload) -> Reply {
+    request_error_reply(frontend, RequestError::Overloaded(cause))
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ impl Transactions<'_> {
         kind: GroupKind,
         commands: Vec<PipelinedCommand>,
     ) -> Vec<Reply> {
-        let keys = Keys::new(&self.server.frontend, self.caller, self.ticket);
+        let keys = self.keys();
 
         // The token may have changed since the group was planned.
         if commands.iter().any(|(operation, _)| keys.require_operation(operation).is_err()) {

@@ -42,9 +42,17 @@ pub struct Keys<'a> {
 }
 
 impl<'a> Keys<'a> {
-    /// Starts the request timeout of a command.
+    /// Starts a new timeout.
     pub fn new(frontend: &'a Frontend, caller: &'a Caller, ticket: &'a Ticket) -> Self {
-        let deadline = Instant::now() + frontend.limits().request_timeout;
+        Self::until(frontend, caller, ticket, Instant::now() + frontend.limits().redis_timeout())
+    }
+
+    pub fn until(
+        frontend: &'a Frontend,
+        caller: &'a Caller,
+        ticket: &'a Ticket,
+        deadline: Instant,
+    ) -> Self {
         Self { frontend, caller, options: RequestOptions { direct: false, deadline }, ticket }
     }
 

@@ -9,6 +9,8 @@
 //! - no error makes a client resend a pipeline that has partly taken effect;
 //! - if a pipeline ends early, each of its commands still gets a reply, as long as the client keeps
 //!   reading;
+//! - a write that has waited through a [stall](kvcore::stall) is rejected, and its connection stays
+//!   open;
 //! - a write is retried only if it has definitely not taken effect;
 //! - an unknown outcome returns an error and keeps the connection open, because clients resend
 //!   after a disconnect.

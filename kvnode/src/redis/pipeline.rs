@@ -208,7 +208,7 @@ impl Round<'_> {
     }
 
     fn keys(&self) -> Keys<'_> {
-        Keys::new(&self.client.server.frontend, self.client.caller, self.client.ticket)
+        self.client.keys()
     }
 }
 

@@ -28,7 +28,9 @@ use crate::frontend::slots::{Slot, Slots};
 use crate::frontend::state::Frontend;
 use crate::observability::log_once::LogOnce;
 use crate::observability::metrics::resident_bytes;
+use crate::runtime::dated::{DatedListener, DatedStream};
 use crate::runtime::listen::canonical;
+use crate::runtime::stall::Arrival;
 use crate::service::TransactionService;
 use crate::tls::ConnectionSecurity;
 
@@ -156,6 +158,7 @@ impl RedisServer {
 ///
 /// Returns when all connections are closed.
 pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Receiver<bool>) {
+    let mut listener = DatedListener::new(listener);
     let server = Arc::new(server);
     let accepts = LogOnce::default();
     let mut tasks = JoinSet::new();
@@ -170,7 +173,7 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
             Some(_) = tasks.join_next() => continue,
         };
         match accepted {
-            Ok((stream, _)) => {
+            Ok((stream, arrival)) => {
                 accepts.succeeded(&());
                 let Some((slot, permit)) = server.slots.admit() else {
                     // Reject inline, because a burst of spawned tasks could hold an unbounded
@@ -182,7 +185,7 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
                 let server = Arc::clone(&server);
                 let closing = closing.clone();
                 tasks.spawn(async move {
-                    connection(stream, server, slot, closing).await;
+                    connection(stream, arrival, server, slot, closing).await;
                     drop(permit);
                 });
             }
@@ -205,6 +208,7 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
 
 async fn connection(
     stream: TcpStream,
+    arrival: Arrival,
     server: Arc<RedisServer>,
     slot: Arc<Slot>,
     closing: watch::Receiver<bool>,
@@ -228,6 +232,7 @@ async fn connection(
     let id = server.last_id.fetch_add(1, Ordering::Relaxed) + 1;
     let open = server.open.clone();
     open.increment(1);
+    let stream = DatedStream::of_client(stream, arrival);
     Connection::new(server, slot, stream, Session::new(id, address, local, entrance))
         .run(closing)
         .await;

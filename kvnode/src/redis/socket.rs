@@ -17,7 +17,9 @@ use tokio::time::{sleep_until, timeout};
 
 use super::backlog::{Backlog, CHUNK_BYTES};
 use crate::frontend::reading::Progress;
+use crate::runtime::dated::DatedStream;
 use crate::runtime::memory::{Permit, ReadAhead};
+use crate::runtime::stall::Arrival;
 
 /// How long a reply may be delayed to coalesce it with later replies, so that a pipeline needs few
 /// system calls.
@@ -45,8 +47,10 @@ pub const LINGER: Duration = Duration::from_millis(200);
 /// A client's stream, with its read-ahead backlog and its unsent replies.
 #[derive(Debug)]
 pub struct Socket {
-    stream: Stream,
+    stream: DatedStream<Stream>,
     backlog: Backlog,
+    /// The input that has been passed to the connection.
+    delivered_bytes: u64,
     has_input_ended: bool,
     output: BytesMut,
     /// Whether the output buffer is released once it is empty.
@@ -69,11 +73,12 @@ pub struct Socket {
 }
 
 impl Socket {
-    pub fn new(stream: Stream) -> Self {
+    pub fn new(stream: DatedStream<Stream>) -> Self {
         let now = Instant::now();
         Self {
             stream,
             backlog: Backlog::default(),
+            delivered_bytes: 0,
             has_input_ended: false,
             output: BytesMut::new(),
             is_output_large: false,
@@ -93,6 +98,11 @@ impl Socket {
     /// Sets the quota for reading ahead.
     pub fn set_read_ahead_quota(&mut self, memory: Option<ReadAhead>) {
         self.backlog.count_against(memory);
+    }
+
+    /// Returns the arrival of the request that precedes the connection's `unparsed` input.
+    pub fn arrival_before(&self, unparsed: &[u8]) -> Arrival {
+        self.stream.arrival_at(self.delivered_bytes - unparsed.len() as u64)
     }
 
     /// Whether input has been read ahead.
@@ -169,6 +179,7 @@ impl Socket {
             return Ok(0);
         }
         let read = self.stream.read_buf(input).await;
+        self.delivered_bytes += read.as_ref().map_or(0, |bytes| *bytes as u64);
         self.received_at = Instant::now();
         self.polled_at = self.received_at;
         read
@@ -177,6 +188,7 @@ impl Socket {
     /// Fills the spare capacity of `input` from the backlog. Returns the number of bytes.
     pub fn take_backlog(&mut self, input: &mut BytesMut) -> usize {
         let count = self.backlog.pop_into(input);
+        self.delivered_bytes += count as u64;
         self.update_unsent_limit();
         count
     }
@@ -285,13 +297,9 @@ impl Socket {
         if std::mem::replace(&mut self.limits_unsent_bytes, is_paced) == is_paced {
             return;
         }
-        let stream = match &self.stream {
-            Stream::Plain(stream) => stream,
-            Stream::Encrypted(stream) => stream.get_ref().0,
-        };
         // 0 restores the default. If setting the option fails, a deadlock is only detected later.
         let bytes = if is_paced { UNSENT_BYTES_MAX } else { 0 };
-        let _ = SockRef::from(stream).set_tcp_notsent_lowat(bytes);
+        let _ = SockRef::from(self.stream.socket()).set_tcp_notsent_lowat(bytes);
     }
 
     /// Returns `Ready` once all output has been sent, or discarded after an error.

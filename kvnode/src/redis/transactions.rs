@@ -1,5 +1,7 @@
 //! Runs commands as transactions, and manages scripts.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use kvcore::Level;
@@ -23,9 +25,14 @@ pub struct Transactions<'a> {
     pub server: &'a RedisServer,
     pub caller: &'a Caller,
     pub ticket: &'a Ticket,
+    pub deadline: Instant,
 }
 
-impl Transactions<'_> {
+impl<'a> Transactions<'a> {
+    pub fn keys(self) -> Keys<'a> {
+        Keys::until(&self.server.frontend, self.caller, self.ticket, self.deadline)
+    }
+
     /// Checks that all nodes can run transactions.
     pub fn require_level(self) -> Result<(), Reply> {
         self.server.require_level(Level::REDIS_TRANSACTIONS)
@@ -106,7 +113,13 @@ impl Transactions<'_> {
         parts: Vec<Transaction>,
         scope: Scope,
     ) -> Result<Option<Vec<Vec<Reply>>>, Reply> {
-        let results = stream::iter(parts.into_iter().map(|part| self.run(part, scope)));
+        // A split transaction can have any number of parts, so each gets a timeout of its own.
+        let is_split = parts.len() > 1;
+        let run = |part| {
+            let deadline = if is_split { self.server.next_deadline() } else { self.deadline };
+            Self { deadline, ..self }.run(part, scope)
+        };
+        let results = stream::iter(parts.into_iter().map(run));
         Ok(merge_parts(results.buffered(CONCURRENT_PARTS_MAX).collect().await)?
             .into_iter()
             .collect())
@@ -126,7 +139,7 @@ impl Transactions<'_> {
         self.caller.require(Permission::AnyToken).map_err(api_error_reply)?;
         transaction.scopes = self.caller.token().map(|(_, token)| token.scopes.clone());
 
-        let options = Keys::new(frontend, self.caller, self.ticket).options;
+        let options = self.keys().options;
         let failed = |error| request_error_reply(frontend, error);
         let mut verdict = match scope {
             Scope::OneTag => service.transact(transaction.clone(), options, self.ticket).await,

@@ -34,6 +34,7 @@ use crate::observability::hot_keys::HotKeys;
 use crate::rate_limits::{Limiter, RatesByPrefix};
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::memory::Purpose;
+use crate::runtime::stall;
 use crate::storage_quotas::StorageQuotas;
 use crate::transport::Responder;
 use crate::view::ViewHandle;
@@ -137,10 +138,10 @@ impl LocalStore {
         command.limit_values(self.value_bytes_max);
         let Some(admitted) = self.admit_fast(partition, &command, deadline) else {
             let store = self.clone();
-            tokio::spawn(async move {
+            tokio::spawn(stall::propagate(async move {
                 let admitted = store.admit(partition, &command, deadline).await;
                 store.write_admitted(partition, command, admitted, (responder, deadline));
-            });
+            }));
             return;
         };
         self.write_admitted(partition, command, admitted, (responder, deadline));

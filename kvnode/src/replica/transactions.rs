@@ -38,7 +38,7 @@ use super::scripts::PooledInterpreter;
 use super::store::{LocalStore, WriteResponse};
 use crate::core_handle::ReplyTo;
 use crate::observability::rejections;
-use crate::runtime::clock;
+use crate::runtime::{clock, stall};
 pub(crate) use evaluation::{Evaluation, RemoteSource};
 use queues::QueuedTransaction;
 pub(crate) use queues::TransactionQueues;
@@ -157,7 +157,10 @@ impl LocalStore {
         drop((permit, allowance, script_permit));
 
         let keys: Arc<[Bytes]> = batch.iter().map(|write| write.key.clone()).collect();
-        let committed = self.commit(partition, tag, batch, reservation, deadline).await;
+        // After a stall, the core rejects the whole batch, and the routers retry what is still wanted.
+        let arrival = ran.iter().map(|(it, _)| it.arrival).min().unwrap_or_else(stall::current);
+        let commit = self.commit(partition, tag, batch, reservation, deadline);
+        let committed = stall::scope(arrival, commit).await;
         if let Some(id) = reservation.filter(|_| batch_bytes == 0 || committed.is_err()) {
             self.release_reservation(partition, id);
         }

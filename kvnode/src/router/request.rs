@@ -8,7 +8,7 @@ use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::partition::Command;
 use kvcore::read_gate::ReadTicket;
 use kvcore::routing::Policy;
-use kvcore::{GroupId, Rejection};
+use kvcore::{GroupId, Rejection, stall};
 use placement::{NodeId, PartitionId};
 
 use super::Consistency;
@@ -23,6 +23,11 @@ pub(super) trait Request: Clone + Send + Sync {
 
     /// Returns how the request is retried.
     fn policy(&self) -> Policy;
+
+    /// Returns whether the request must not be executed after a [stall](kvcore::stall).
+    fn is_client_write(&self) -> bool {
+        false
+    }
 
     /// Executes the request on this node.
     fn execute(
@@ -50,6 +55,10 @@ impl Request for Write {
 
     fn policy(&self) -> Policy {
         Policy::of_command(&self.command)
+    }
+
+    fn is_client_write(&self) -> bool {
+        stall::is_client_write(&self.command)
     }
 
     async fn execute(
@@ -125,6 +134,10 @@ pub(super) struct ClusterRequest(pub ClusterCommand);
 
 impl Request for ClusterRequest {
     type Response = ClusterOutcome;
+
+    fn is_client_write(&self) -> bool {
+        true
+    }
 
     fn policy(&self) -> Policy {
         Policy::WRITE

@@ -10,7 +10,7 @@ use kvcore::routing::{
 };
 pub(super) use kvcore::transaction::driver::ATTEMPT_TIMEOUT;
 use kvcore::transaction::driver::{BACKOFF_MAX, BACKOFF_MIN};
-use kvcore::{GroupId, Rejection};
+use kvcore::{GroupId, Overload, Rejection};
 use placement::{NodeId, PartitionId};
 use retry::Backoff;
 
@@ -20,6 +20,7 @@ use crate::observability::clients::trace::{Phase, Timer};
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::PeerRequest;
 use crate::runtime::memory::Permit;
+use crate::runtime::stall;
 
 pub(super) const BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
 
@@ -46,6 +47,10 @@ impl Router {
         policy: Policy,
         Attempt { to, deadline, unbudgeted }: Attempt,
     ) -> AttemptResult<Q::Response> {
+        if request.is_client_write() && stall::is_request_stale() {
+            return Ok(Err(Rejection::Overloaded(Overload::Stall)));
+        }
+
         let _timer = Timer::start(if policy.is_read() { Phase::Reading } else { Phase::Executing });
         if to == self.node.id() {
             return Ok(request.clone().execute(&self.store, deadline).await);

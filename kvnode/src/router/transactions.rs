@@ -33,6 +33,10 @@ impl Request for Transact {
         Policy::WRITE.with_bytes(self.transaction.size())
     }
 
+    fn is_client_write(&self) -> bool {
+        true
+    }
+
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Verdict, Rejection> {
         store.transact((self.partition, None), *self.transaction, deadline).await
     }

@@ -342,6 +342,13 @@ impl PeerRequest {
         }
     }
 
+    /// Returns whether the request must not be executed after a [stall](kvcore::stall).
+    #[must_use]
+    pub fn is_client_write(&self) -> bool {
+        matches!(self, Self::Write { command, .. } if kvcore::stall::is_client_write(command))
+            || matches!(self, Self::Transact { .. } | Self::Cluster(_))
+    }
+
     /// Returns the approximate size in memory and on the wire. Used only for limits.
     #[must_use]
     pub fn size(&self) -> usize {

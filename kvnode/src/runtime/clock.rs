@@ -24,6 +24,13 @@ pub fn now() -> Time {
     Time::from_nanos(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
 }
 
+/// Returns for how long the machine has been suspended since it booted.
+#[must_use]
+pub fn suspended_time() -> Duration {
+    let read = |clock| Duration::try_from(clock_gettime(clock)).unwrap_or_default();
+    read(CLOCK).saturating_sub(read(ClockId::Monotonic))
+}
+
 /// Returns the CPU time that the process has used.
 #[must_use]
 pub fn cpu_time() -> Duration {

@@ -22,6 +22,7 @@ use super::halves::ReadHalf;
 use super::hello::{AdmittedConnection, Channel};
 use super::link::Link;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
+use crate::runtime::stall::{self, Arrival};
 
 /// The most requests that are queued for one connection.
 const QUEUE_MAX: usize = 4096;
@@ -55,6 +56,8 @@ struct QueuedCall {
     request: Arc<Unsent>,
     bytes: usize,
     deadline: Instant,
+    /// Set for a client's write, which is not sent after a stall.
+    arrival: Option<Arrival>,
     reply: oneshot::Sender<CallResult>,
 }
 
@@ -112,9 +115,10 @@ impl Calls {
         }
         let bytes = request.size();
         let queued = self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let arrival = request.is_client_write().then(stall::of_request);
         let (reply, response) = oneshot::channel();
         let unsent = Arc::new(Unsent(Mutex::new(Some(request))));
-        let call = QueuedCall { request: Arc::clone(&unsent), bytes, deadline, reply };
+        let call = QueuedCall { request: Arc::clone(&unsent), bytes, deadline, arrival, reply };
         if queued.saturating_add(bytes) > QUEUE_BYTES_MAX || self.queue.try_send(call).is_err() {
             self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(CallError::NotSent(NotSent::Overloaded));
@@ -229,6 +233,7 @@ impl CallsTask {
             let mut calls = queued.drain(..).peekable();
             while calls.peek().is_some() {
                 let now = Instant::now();
+                let current = stall::current();
                 let sender = Sender::of(link.local());
                 let count = append_frame(&mut buffer, FrameKind::Requests, &sender, |body| {
                     let start = body.len();
@@ -236,6 +241,10 @@ impl CallsTask {
                     while body.len() - start < FRAME_BYTES_SOFT
                         && let Some(call) = calls.next()
                     {
+                        if call.arrival.is_some_and(|arrival| arrival < current) {
+                            reject(call, NotSent::Expired);
+                            continue;
+                        }
                         count += usize::from(take(call, next_id, now, body, pending));
                         next_id += 1;
                     }
@@ -245,8 +254,12 @@ impl CallsTask {
                 if count > 0 {
                     self.frames.increment(1);
                     self.requests_per_frame.record(count as f64);
-                    writer.write_all(&buffer).await?;
-                    writer.flush().await?;
+                    let send = async {
+                        writer.write_all(&buffer).await?;
+                        writer.flush().await
+                    };
+                    // A frame cannot be taken back, but the peer ignores one that stays incomplete.
+                    stall::until_stale(current, send).await.ok_or(FrameError::Truncated)??;
                 }
                 buffer.clear();
             }

@@ -286,6 +286,10 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Ok(Some(Frame { kind: header.kind, sender: header.sender, body }))
     }
 
+    pub fn source(&self) -> &R {
+        &self.source
+    }
+
     /// Returns the underlying reader. Bytes that were buffered beyond the last frame are lost.
     pub fn into_source(self) -> R {
         self.source

@@ -38,7 +38,9 @@ use super::socket;
 use crate::identity::local::LocalNode;
 use crate::observability::log_once::LogOnce;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
+use crate::runtime::dated::DatedStream;
 use crate::runtime::memory::Purpose;
+use crate::runtime::stall;
 
 /// The same reason for the same address is logged again only after it has not occurred for this
 /// long.
@@ -262,6 +264,8 @@ impl Remote {
 
 impl Connection {
     async fn serve(self, stream: TcpStream) -> Result<(), Closed> {
+        // A peer sends no request before the handshake, so the accept queue does not matter.
+        let arrival = stall::current();
         socket::configure(&stream).map_err(FrameError::Io)?;
         let address = stream.peer_addr().ok().map(|address| address.ip().to_canonical());
         let (stream, cert_name) = self.authenticate(stream).await?;
@@ -307,7 +311,7 @@ impl Connection {
             });
             return Ok(());
         }
-        let FramedConnection { name, mut reader, mut writer, .. } = framed;
+        let FramedConnection { name, reader, mut writer, .. } = framed;
         self.local.note_address(first.sender.node, &peer_address);
         self.local.note_handshake(first.sender.node);
         let remote = Remote { node: first.sender.node, name, peer_address, address };
@@ -324,7 +328,9 @@ impl Connection {
                 match hello.channel {
                     Channel::Messages => self.receive_messages(reader, writer, &remote).await,
                     Channel::Requests => {
-                        self.serve_requests(&mut reader, &mut writer, &remote).await
+                        let date = |half| Ok(DatedStream::new(half, descriptor, arrival));
+                        self.serve_requests(&mut reader.map_source(date)?, &mut writer, &remote)
+                            .await
                     }
                     Channel::Relay(_) => unreachable!("it was handed to a relay above"),
                 }
@@ -380,7 +386,7 @@ impl Connection {
 
     async fn serve_requests(
         &self,
-        reader: &mut FrameReader<ReadHalf>,
+        reader: &mut FrameReader<DatedStream<ReadHalf>>,
         writer: &mut WriteHalf,
         remote: &Remote,
     ) -> Result<(), Closed> {
@@ -395,7 +401,7 @@ impl Connection {
 
     async fn read_requests(
         &self,
-        reader: &mut FrameReader<ReadHalf>,
+        reader: &mut FrameReader<DatedStream<ReadHalf>>,
         queue: &Arc<ResponseQueue>,
         remote: &Remote,
     ) -> Result<(), Closed> {
@@ -407,6 +413,7 @@ impl Connection {
             frames.increment(1);
 
             let now = Instant::now();
+            let arrival = reader.source().last_arrival();
             for parsed in parse_requests(&frame.body)? {
                 // One frame can request thousands of large values.
                 queue.wait_for_capacity().await;
@@ -427,8 +434,16 @@ impl Connection {
                     responder.reject(Rejection::Overloaded(Overload::PeerQueue));
                     continue;
                 }
+                // The sender retries if its client is still waiting.
+                if request.is_client_write() && stall::is_stale(arrival) {
+                    responder.reject(Rejection::DeadlineExceeded);
+                    continue;
+                }
 
-                self.service.request(remote.node, request, now + parsed.remaining, responder);
+                let deadline = now + parsed.remaining;
+                stall::sync_scope(arrival, || {
+                    self.service.request(remote.node, request, deadline, responder);
+                });
             }
         }
     }

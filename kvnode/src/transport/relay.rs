@@ -26,6 +26,7 @@ use super::hello::{
 };
 use crate::identity::admission::AdmissionPermit;
 use crate::identity::local::LocalNode;
+use crate::runtime::stall;
 
 /// The most connections that a node relays. If two of three zones of 40 nodes are partitioned from
 /// each other, each relay has 160.
@@ -130,9 +131,11 @@ impl Relays {
         }
         counter!("ringkv_peer_connections_relayed_total").increment(1);
         let mut from = into_socket(framed);
+        let copy = copy_bidirectional_with_sizes(&mut from, &mut to, BUFFER_BYTES, BUFFER_BYTES);
         tokio::select! {
             () = permit.revoked() => {}
-            _ = copy_bidirectional_with_sizes(&mut from, &mut to, BUFFER_BYTES, BUFFER_BYTES) => {}
+            // The target could not tell that a request has waited here.
+            _ = stall::until_stale(stall::current(), copy) => {}
         }
     }
 }

@@ -104,6 +104,7 @@ impl<R> Parts<R> {
             Event::RetryTransfers => {
                 self.hosts_mut().for_each(|host| host.retry_transfers(turn.now));
             }
+            Event::Resumed => self.shard.host.reject_stale_writes(turn),
             Event::DigestComputed { group, index, digest } => {
                 if let Some(replica) = self.touch(group) {
                     // Without a failed read, the data is unchecked rather than unreadable.

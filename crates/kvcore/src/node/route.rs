@@ -30,6 +30,7 @@ impl Shards {
                 return to_all(&|| Event::PeerAdmitted { node, incarnation });
             }
             Event::RetryTransfers => return to_all(&|| Event::RetryTransfers),
+            Event::Resumed => return to_all(&|| Event::Resumed),
             Event::Fence => return to_all(&|| Event::Fence),
             Event::Write { partition, .. }
             | Event::Read { partition, .. }

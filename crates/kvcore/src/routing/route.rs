@@ -329,6 +329,9 @@ impl<'a, N: Network, A: Ticket> Routing<'a, N, A> {
         }
 
         match rejection {
+            // The client may have given up, so no attempt may follow.
+            Rejection::Overloaded(Overload::Stall) => Next::Fail(RouteError::Rejected(rejection)),
+
             // A node that cannot read its store is about to hand over leadership, so try another
             // replica.
             Rejection::Storage { .. }

@@ -37,6 +37,7 @@ use crate::frontend::limits::{DRAIN_TIME_MAX, SHUTDOWN_GRACE};
 use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{NoParams, Params};
+use crate::runtime::stall;
 
 /// With a capacity of one, responses that complete during a write are sent together.
 const OUTPUT_CAPACITY: usize = 1;
@@ -146,7 +147,7 @@ fn context(app: Arc<App>, mut head: Parts, age_max: Duration) -> Result<Context,
         return Err(reject(ProblemCode::ShuttingDown, "the node is shutting down"));
     }
     let origin = head.extensions.remove().expect("dispatch adds it for this path");
-    Ok(Context { app, head, origin, age_max })
+    Ok(Context { app, head, origin, age_max, arrival: stall::of_request() })
 }
 
 fn has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {

@@ -36,7 +36,9 @@ use crate::frontend::quotas::ConnectionQuotas;
 use crate::frontend::rejection::ApiError;
 use crate::http::kv::multiplex::UpgradedStream;
 use crate::observability::metrics::Closed;
+use crate::runtime::dated::DatedStream;
 use crate::runtime::listen::canonical;
+use crate::runtime::stall::{self, Arrival};
 
 /// The shutdown signals that a connection receives, and the activity that it reports.
 pub struct Signals {
@@ -71,7 +73,12 @@ enum Event {
 }
 
 /// Serves a connection. Returns when it is closed and all its requests have finished.
-pub async fn serve(stream: TcpStream, server: &Arc<HttpServer>, signals: Signals) {
+pub async fn serve(
+    stream: TcpStream,
+    arrival: Arrival,
+    server: &Arc<HttpServer>,
+    signals: Signals,
+) {
     // Fails only if the connection is already closed.
     let _ = stream.set_nodelay(true);
     let address = stream.peer_addr().ok().map(canonical);
@@ -82,6 +89,7 @@ pub async fn serve(stream: TcpStream, server: &Arc<HttpServer>, signals: Signals
         () = signals.activity.slot.close.notified() => None,
     };
     let Some((stream, entrance)) = secured else { return };
+    let stream = DatedStream::of_client(stream, arrival);
 
     let stream_limits = server.stream_limits.of_connection(server.app.limits());
     let mut streams = Streams::new(UnsentResponses::new(&server.stream_limits, &stream_limits));
@@ -108,7 +116,11 @@ pub async fn serve(stream: TcpStream, server: &Arc<HttpServer>, signals: Signals
 
 impl Connection {
     /// Drives the socket until it closes. An error is the reason for closing it abruptly.
-    async fn run(self: &Arc<Self>, stream: Stream, streams: &mut Streams) -> Result<(), Closed> {
+    async fn run(
+        self: &Arc<Self>,
+        stream: DatedStream<Stream>,
+        streams: &mut Streams,
+    ) -> Result<(), Closed> {
         let app = &*self.server.app;
         let activity = &self.signals.activity;
 
@@ -214,16 +226,19 @@ impl Connection {
             request.extensions_mut().insert(Arc::new(activity.begin(is_http2)));
         }
 
+        let arrival = activity.arrival();
         let connection = Arc::clone(self);
         if is_http2 {
             let method = request.method().clone();
             // Boxed, so that a response that waits for its client does not keep this memory.
-            let handler = Box::pin(async move { connection.respond(request, open_request).await });
+            let handler = Box::pin(stall::scope(arrival, async move {
+                connection.respond(request, open_request).await
+            }));
             return Either::Left(executor.clone().handle(method, handler));
         }
 
         let framing = framing::check(&request, activity.first_line());
-        Either::Right(Box::pin(async move {
+        Either::Right(Box::pin(stall::scope(arrival, async move {
             if let Err(rejection) = framing {
                 return closing_response(&connection.server.app, rejection);
             }
@@ -235,7 +250,7 @@ impl Connection {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             response
-        }))
+        })))
     }
 
     async fn respond(&self, request: Request<Incoming>, open_request: OpenRequest) -> Response {

@@ -20,6 +20,7 @@ use kvapi::headers::KV_RING_EPOCH;
 use kvapi::history::KV_CLUSTER;
 use kvapi::multiplex::MULTIPLEX_PATH;
 use kvapi::{KeyCall, KeyPath, ProblemCode};
+use kvcore::Overload;
 use tower_service::Service as _;
 
 use super::app::App;
@@ -35,7 +36,7 @@ use super::{basic_auth, caching, cors, cross_site, history, request_memory, rout
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::limits::HEADERS_MAX;
 use crate::frontend::quotas::{ConnectionQuotas, Divisors};
-use crate::frontend::rejection::{ApiError, body_rejection, reject};
+use crate::frontend::rejection::{ApiError, body_rejection, overloaded, reject};
 use crate::http::admin::ui;
 use crate::http::kv::multiplex::StreamOrigin;
 use crate::http::kv::{keys, ring};
@@ -43,6 +44,7 @@ use crate::observability::clients::trace::{self, Trace};
 use crate::observability::journal::Requester;
 use crate::observability::metrics::Operation;
 use crate::runtime::memory::Permit;
+use crate::runtime::stall;
 use crate::tls::ConnectionSecurity;
 
 /// The connection that a request arrived on.
@@ -142,6 +144,9 @@ impl HttpServer {
             return finish(app, response, &head.method, Operation::Other, started);
         }
         let caller = match cross_site::check(app, &head) {
+            Ok(()) if !head.method.is_safe() && stall::is_request_stale() => {
+                Err(overloaded(Overload::Stall).into())
+            }
             Ok(()) => Caller::authenticate(app, connection.entrance, &head).await,
             Err(rejection) => Err(rejection),
         };

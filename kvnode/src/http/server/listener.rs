@@ -19,13 +19,16 @@ use crate::frontend::limits::CONCURRENT_REJECTIONS_MAX;
 use crate::frontend::slots::Slots;
 use crate::observability::log_once::LogOnce;
 use crate::observability::metrics::Closed;
+use crate::runtime::dated::DatedListener;
 use crate::runtime::memory::Pool;
+use crate::runtime::stall::Arrival;
 
 /// Serves connections until `stop` is true, then gives in-flight requests up to `drain_timeout` to
 /// finish.
 ///
 /// Returns when all connections are closed.
 pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::Receiver<bool>) {
+    let mut listener = DatedListener::new(listener);
     let app = Arc::clone(&server.app);
     let slots = Slots::new(app.limits().connections_max);
     let rejections = Pool::new(CONCURRENT_REJECTIONS_MAX);
@@ -34,7 +37,7 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
     let mut shutdown_grace = pin!(shutdown_grace(stop.clone()));
     let (close, closing) = watch::channel(false);
 
-    let admit = |stream: TcpStream, tasks: &mut JoinSet<()>| {
+    let admit = |stream: TcpStream, arrival: Arrival, tasks: &mut JoinSet<()>| {
         let server = Arc::clone(&server);
         if let Some((slot, permit)) = slots.admit() {
             let stop = stop.clone();
@@ -46,7 +49,7 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
                     let activity = Arc::new(Activity::new(slot));
                     let signals = Signals { stop, closing, activity };
                     // Boxed, so that a connection that is never served stays cheap.
-                    Box::pin(connection::serve(stream, &server, signals)).await;
+                    Box::pin(connection::serve(stream, arrival, &server, signals)).await;
                 }
                 drop(permit);
             });
@@ -54,7 +57,7 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
             app.metrics().http.note_closed(Closed::Rejected);
             if let Some(slot) = rejections.take(1) {
                 tasks.spawn(async move {
-                    over_limit::serve(stream, &server).await;
+                    over_limit::serve(stream, arrival, &server).await;
                     drop(slot);
                 });
             }
@@ -73,9 +76,9 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
         };
 
         match accepted {
-            Ok((stream, _)) => {
+            Ok((stream, arrival)) => {
                 accept_errors.succeeded(&());
-                admit(stream, &mut tasks);
+                admit(stream, arrival, &mut tasks);
             }
             Err(error) => pause_after(&error, &accept_errors).await,
         }
@@ -83,8 +86,9 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
 
     // Close the listener first, so that disconnected clients cannot reconnect to a node that is
     // stopping.
+    let (listener, arrival) = listener.into_parts();
     for stream in drain_backlog(listener) {
-        admit(stream, &mut tasks);
+        admit(stream, arrival, &mut tasks);
     }
     close.send_replace(true);
 

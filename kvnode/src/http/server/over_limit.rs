@@ -27,6 +27,7 @@ use crate::frontend::accept::handshake;
 use crate::frontend::quotas::ConnectionQuotas;
 use crate::frontend::rejection::overloaded;
 use crate::runtime::listen::canonical;
+use crate::runtime::stall::{self, Arrival};
 
 /// The time within which the request must arrive.
 const REQUEST_WAIT: Duration = Duration::from_millis(500);
@@ -40,7 +41,7 @@ struct Connection {
 }
 
 /// Returns when the connection is closed.
-pub async fn serve(stream: TcpStream, server: &Arc<HttpServer>) {
+pub async fn serve(stream: TcpStream, arrival: Arrival, server: &Arc<HttpServer>) {
     let app = &server.app;
     let deadline = Instant::now() + REQUEST_WAIT;
     let address = stream.peer_addr().ok().map(canonical);
@@ -63,7 +64,9 @@ pub async fn serve(stream: TcpStream, server: &Arc<HttpServer>) {
     let mut builder = builder(app, TokioExecutor::new());
     // This connection takes no turns, so it needs hyper's low limit.
     builder.http2().max_pending_accept_reset_streams(None);
-    let service = service_fn(|request| Arc::clone(&connection).respond(request).never_error());
+    let service = service_fn(|request| {
+        stall::scope(arrival, Arc::clone(&connection).respond(request)).never_error()
+    });
     let mut http = pin!(builder.serve_connection(TokioIo::new(stream), service));
 
     // HTTP/2 has no `Connection: close`, so tell the client to stop.

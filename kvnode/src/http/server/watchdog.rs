@@ -22,7 +22,9 @@ use super::read_buffer::ReadLimiter;
 use crate::frontend::limits::ClientLimits;
 use crate::frontend::slots::Slot;
 use crate::observability::metrics::Closed;
+use crate::runtime::dated::DatedStream;
 use crate::runtime::memory::Pool;
+use crate::runtime::stall::{self, Arrival};
 
 /// Copying a response of up to this size for `send` costs less than the kernel's longer path for
 /// `writev`.
@@ -38,6 +40,9 @@ pub struct Activity {
     bytes_read: AtomicU64,
     /// `bytes_read` at the start of the current [turn](super::http2).
     bytes_before_turn: AtomicU64,
+    /// The [`Arrival`] of the requests that are parsed now, and of those of the next turn.
+    arrival: AtomicU64,
+    next_arrival: AtomicU64,
     bytes_written: AtomicU64,
     is_write_blocked: AtomicBool,
     requests_begun: AtomicU64,
@@ -85,12 +90,36 @@ impl Activity {
     /// Allows the connection to read another [`TURN_BYTES`].
     pub fn begin_turn(&self) {
         self.bytes_before_turn.store(self.bytes_read.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.arrival.store(self.next_arrival.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
+
+    /// Returns the arrival of a request that hyper has just parsed.
+    pub fn arrival(&self) -> Arrival {
+        Arrival(self.arrival.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether this turn may read input with this arrival. Over HTTP/1, hyper reads only if it
+    /// has no complete request left. Over HTTP/2, that holds only at the end of a turn.
+    fn admits(&self, arrival: Arrival) -> bool {
+        if arrival == self.arrival() {
+            return true;
+        }
+
+        self.next_arrival.store(arrival.0, Ordering::Relaxed);
+        if self.may_be_http2() {
+            return false;
+        }
+        self.arrival.store(arrival.0, Ordering::Relaxed);
+        true
+    }
+
+    fn may_be_http2(&self) -> bool {
+        self.is_multiplexed() || !self.has_had_request()
     }
 
     fn is_turn_over(&self) -> bool {
-        let may_be_http2 = self.is_multiplexed() || !self.has_had_request();
         let turn_end = self.bytes_before_turn.load(Ordering::Relaxed) + TURN_BYTES;
-        may_be_http2 && self.bytes_read.load(Ordering::Relaxed) >= turn_end
+        self.may_be_http2() && self.bytes_read.load(Ordering::Relaxed) >= turn_end
     }
 
     /// Returns whether nothing has been read yet.
@@ -152,7 +181,7 @@ impl Drop for OpenRequest {
 /// A connection's stream, wrapped to record its activity.
 #[derive(Debug)]
 pub struct MonitoredStream {
-    stream: Stream,
+    stream: DatedStream<Stream>,
     activity: Arc<Activity>,
     reads: ReadLimiter,
     /// Set once this side of the connection is closed.
@@ -163,7 +192,7 @@ impl MonitoredStream {
     /// Wraps `stream` to record its reads and writes in `activity`. A large read buffer counts
     /// against `read_buffers`.
     #[must_use]
-    pub fn new(stream: Stream, activity: Arc<Activity>, read_buffers: Pool) -> Self {
+    pub fn new(stream: DatedStream<Stream>, activity: Arc<Activity>, read_buffers: Pool) -> Self {
         Self { stream, activity, reads: ReadLimiter::new(read_buffers), linger: None }
     }
 
@@ -188,7 +217,7 @@ impl MonitoredStream {
     fn write_after_flush(
         &mut self,
         context: &mut Context<'_>,
-        write: impl FnOnce(Pin<&mut Stream>, &mut Context<'_>) -> Poll<io::Result<usize>>,
+        write: impl FnOnce(Pin<&mut DatedStream<Stream>>, &mut Context<'_>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
         write(Pin::new(&mut self.stream), context)
@@ -213,7 +242,7 @@ impl AsyncRead for MonitoredStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let Self { stream, activity, reads, .. } = &mut *self;
-        if activity.is_turn_over() {
+        if activity.is_turn_over() || !activity.admits(stream.next_arrival()) {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -287,6 +316,8 @@ pub struct Watchdog {
     state: ConnectionState,
     /// When the connection entered its current state.
     since: Instant,
+    /// Shows whether the process has stalled since the last check.
+    checked: Arrival,
 }
 
 /// The state of a connection at a watchdog check.
@@ -314,6 +345,7 @@ impl Watchdog {
             stall_timeout: limits.body_pause_max,
             state: ConnectionState::HeadExpected { requests_begun: 0 },
             since: now,
+            checked: stall::current(),
         }
     }
 
@@ -337,7 +369,9 @@ impl Watchdog {
         } else if self.activity.has_had_request() {
             self.activity.slot.mark_busy();
         }
-        if state != self.state {
+        // Requests that have arrived during a stall are still unread, and must get their responses.
+        let has_stalled = std::mem::replace(&mut self.checked, stall::current()) < self.checked;
+        if state != self.state || has_stalled {
             self.state = state;
             self.since = now;
         }

@@ -1,15 +1,18 @@
 //! [Admits](crate::admission) a connection's commands on several keys, and paces its pipelines.
 
 use std::pin::pin;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvapi::scan::PAGE_KEYS_MAX;
+use kvcore::Overload;
 use kvredis::call::Control;
 use kvredis::{Call, Reply};
+use tokio::time::{timeout, timeout_at};
 
 use super::Connection;
 use crate::admission::{Cost, Kind, Ticket};
+use crate::frontend::rejection::overloaded;
 use crate::redis::errors::api_error_reply;
 use crate::redis::multi::Multi;
 use crate::redis::pipeline::Run;
@@ -54,12 +57,14 @@ impl Connection {
         Some(cost)
     }
 
-    /// Admits a command, and returns it with its ticket. A pipelined command waits as long as necessary.
+    /// Admits a command, and returns it with its ticket. A pipelined command waits as long as necessary,
+    /// unless it has a `write_deadline`, after which its client would send writes again.
     pub(super) async fn admit(
         &mut self,
         call: Call,
         words: &[Bytes],
         mut cost: Cost,
+        write_deadline: Option<Instant>,
     ) -> Result<(Call, Ticket), Reply> {
         let is_pipelined = self.is_pipelined();
         if is_pipelined {
@@ -68,7 +73,7 @@ impl Connection {
 
         let frontend = &self.server.frontend;
         let caller = self.caller();
-        let timeout = frontend.limits().request_timeout;
+        let timeout = frontend.limits().redis_timeout();
         if let Some(ticket) = frontend.admission().try_admit(caller.token_id(), cost, timeout) {
             return Ok((call, ticket));
         }
@@ -78,11 +83,16 @@ impl Connection {
 
         let now = Instant::now();
         let admitted = async {
-            if is_pipelined {
-                Ok(frontend.admission().admit(caller.token_id(), cost, timeout).await)
-            } else {
-                frontend.admit(&caller, cost, now, now + timeout).await
+            if !is_pipelined {
+                return frontend
+                    .admit(&caller, cost, now, write_deadline.unwrap_or(now + timeout))
+                    .await;
             }
+
+            let ticket = frontend.admission().admit(caller.token_id(), cost, timeout);
+            let Some(deadline) = write_deadline else { return Ok(ticket.await) };
+            let ticket = timeout_at((deadline - timeout / 4).into(), ticket).await;
+            ticket.map_err(|_elapsed| overloaded(Overload::Admission).into())
         };
         self.running = 1;
         let admitted = self.socket.during(pin!(admitted)).await;
@@ -106,11 +116,31 @@ impl Connection {
             return Ticket::UNMETERED;
         }
 
+        let operations = run.concurrency() * OPERATIONS_PER_CALL;
+        let ticket = self.admit_together(operations, self.pipelines_writes).await;
+        ticket.unwrap_or(Ticket::UNMETERED)
+    }
+
+    /// Admits single-key commands that run together. With writes, returns `None` after a third of the
+    /// timeout: the commands need no admission of their own, and a reply is due.
+    pub(super) async fn admit_together(
+        &mut self,
+        operations: usize,
+        has_writes: bool,
+    ) -> Option<Ticket> {
         let frontend = &self.server.frontend;
-        let cost = Cost::new(Kind::Pipeline, run.concurrency() * OPERATIONS_PER_CALL, 0);
-        let client = self.caller().token_id();
-        let admitted = frontend.admission().admit(client, cost, frontend.limits().request_timeout);
-        self.socket.during(pin!(admitted)).await
+        let cost = Cost::new(Kind::Pipeline, operations, 0);
+        let command_timeout = frontend.limits().redis_timeout();
+        let wait_max = if has_writes { command_timeout / 3 } else { Duration::MAX };
+
+        let admitted = frontend.admission().admit(self.caller().token_id(), cost, command_timeout);
+        self.socket.during(pin!(timeout(wait_max, admitted))).await.ok()
+    }
+
+    /// Returns the deadline of a command that has waited. The wait counts only if the client could time
+    /// out and send a write again.
+    pub(super) fn deadline_after_wait(&self, deadline: Instant, may_write: bool) -> Instant {
+        if may_write || self.pipelines_writes { deadline } else { self.server.next_deadline() }
     }
 
     /// Lets other requests run in the middle of a long pipeline. An open transaction holds memory, so it

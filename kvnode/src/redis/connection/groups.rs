@@ -4,13 +4,12 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvredis::pipeline::{Group, MEAN_REPLY_BYTES_MAX};
+use kvredis::pipeline::{Group, GroupKind, MEAN_REPLY_BYTES_MAX};
 use kvredis::transaction::Step;
 use kvredis::{Operation, Reply};
 
 use super::Connection;
 use super::plan::LOOK_AHEAD_BYTES;
-use crate::admission::{Cost, Kind};
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
 use crate::observability::metrics::RedisOperation;
 use crate::redis::pipeline::PipelinedCommand;
@@ -26,17 +25,11 @@ impl Connection {
         words: &[Bytes],
         client: Transactions<'_>,
     ) -> bool {
-        let frontend = &client.server.frontend;
         let started = Instant::now();
 
         self.running = 1;
-        let cost = Cost::new(Kind::Pipeline, group.commands.len(), 0);
-        let admitted = frontend.admission().admit(
-            client.caller.token_id(),
-            cost,
-            frontend.limits().request_timeout,
-        );
-        let ticket = self.socket.during(pin!(admitted)).await;
+        let has_writes = self.pipelines_writes || group.kind != GroupKind::Reads;
+        let ticket = self.admit_together(group.commands.len(), has_writes).await;
         let admitted_at = Instant::now();
         self.running = 0;
 
@@ -46,9 +39,15 @@ impl Connection {
         let writes = commands.iter().filter(|(operation, _)| operation.writes()).count();
         self.pipelines_writes |= writes > 0;
 
-        if !self.has_memory_for_replies(&commands) {
+        let Some(ticket) = ticket.filter(|_| self.has_memory_for_replies(&commands)) else {
             self.plan.note_result(&group, 0, Duration::ZERO);
             return false;
+        };
+
+        let mut deadline = self.deadline_after_wait(client.deadline, false);
+        if self.pipelines_writes && group.kind != GroupKind::OneTag {
+            // If another partition fails the group, its first command needs time to run alone.
+            deadline -= deadline.saturating_duration_since(admitted_at) / 5;
         }
 
         // The commands leave the input while they run, or a shutdown would report them as not executed.
@@ -56,7 +55,7 @@ impl Connection {
         let count = commands.len();
         self.skip_requests(count - 1);
         self.running = count;
-        let client = Transactions { ticket: &ticket, ..client };
+        let client = Transactions { ticket: &ticket, deadline, ..client };
         let replies =
             self.socket.during(pin!(ticket.run(client.execute_group(group.kind, commands)))).await;
         self.running = 0;

@@ -173,7 +173,8 @@ impl Connection {
             share.overdraw_to(bytes)
         } else {
             let quotas = self.quotas();
-            let deadline = Instant::now() + self.server.frontend.limits().request_timeout;
+            let began = Instant::now();
+            let deadline = began + self.server.frontend.limits().redis_timeout() / 4 * 3;
             self.request_memory = match self.session.multi.large_memory().is_some() {
                 // Do not wait for memory while the open transaction holds some.
                 true => {
@@ -182,6 +183,7 @@ impl Connection {
                 }
                 false => self.socket.during(pin!(quotas.bodies.admit(bytes, deadline))).await,
             };
+            self.memory_wait += began.elapsed();
             self.request_memory.is_some()
         };
 

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 use crate::core_handle::ReplyTo;
 use crate::runtime::clock::cutoff;
 use crate::runtime::memory::{Permit, Pool};
+use crate::runtime::stall::{self, Arrival};
 
 /// One partition's transactions use at most `1 / PARTITION_SHARE` of the pool.
 const PARTITION_SHARE: usize = 4;
@@ -75,6 +76,7 @@ pub(super) struct QueuedTransaction {
     /// Makes the transaction's reads linearizable.
     pub ticket: ReadTicket,
     pub deadline: Instant,
+    pub arrival: Arrival,
     /// When the transaction is stopped, so that the writes held behind it do not time out.
     pub cutoff: Instant,
     /// Whether the transaction has exceeded the allowance of an ordinary round.
@@ -172,6 +174,7 @@ impl TransactionQueues {
             transaction,
             ticket,
             deadline,
+            arrival: stall::of_request(),
             cutoff,
             is_large: false,
             conflicts: Vec::new(),

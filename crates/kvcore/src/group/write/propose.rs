@@ -24,6 +24,7 @@ use crate::partition::{
     Command, Condition, EntryPayload, EntryTime, Limits, SpaceNeed, WriteOutcome,
 };
 use crate::rejection::Rejection;
+use crate::stall;
 use crate::time::Time;
 
 /// A truncation is piggybacked on the waiting commands once their size reaches `log_truncate_bytes`
@@ -281,6 +282,18 @@ impl<R> Proposer<R> {
         let waiting = std::mem::take(&mut self.waiting.commands);
         Waiter::reply_all(waiting.into_iter().map(|(_, waiter)| waiter), &not_leader, turn);
         self.lock_queue.reject_all(&not_leader, turn);
+    }
+
+    /// Rejects the waiting client writes after a stall. A router that has not stalled retries them.
+    pub fn reject_stale_writes(&mut self, turn: &mut Turn<'_, R>) {
+        let is_client_write = |(command, _): &(GroupCommand, _)| matches!(command, GroupCommand::Partition(command) if stall::is_client_write(command));
+        let (stale, others): (VecDeque<_>, _) =
+            std::mem::take(&mut self.waiting.commands).into_iter().partition(is_client_write);
+        self.waiting.commands = others;
+
+        let late = Reply::Rejected(Rejection::DeadlineExceeded);
+        Waiter::reply_all(stale.into_iter().map(|(_, waiter)| waiter), &late, turn);
+        self.lock_queue.reject_all(&late, turn);
     }
 
     fn next_payload(

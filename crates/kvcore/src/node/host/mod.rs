@@ -210,6 +210,11 @@ impl<R> Host<R> {
         self.replicas.iter_mut().for_each(|it| it.transfers.retry(&mut it.raft, now));
     }
 
+    /// Rejects the client writes that have waited through a stall.
+    pub fn reject_stale_writes(&mut self, turn: &mut Turn<'_, R>) {
+        self.replicas.iter_mut().for_each(|it| it.proposer.reject_stale_writes(turn));
+    }
+
     /// Returns a group's replica, after waking it and marking it to be driven in this turn.
     pub fn touch(&mut self, group: GroupId) -> Option<&mut Replica<R>> {
         self.wake(group);

@@ -43,6 +43,7 @@ use crate::http::server::responses::with_share;
 use crate::http::server::watchdog::OpenRequest;
 use crate::observability::metrics::Operation;
 use crate::runtime::memory::Permit;
+use crate::runtime::stall::{self, Arrival};
 use crate::tls::ConnectionSecurity;
 
 /// Unsent response bytes at which a stream stops reading requests.
@@ -73,6 +74,8 @@ pub(super) struct Context {
     pub head: Parts,
     pub origin: StreamOrigin,
     pub age_max: Duration,
+    /// The arrival of the HTTP request. The stream ends with the first stall after it.
+    pub arrival: Arrival,
 }
 
 /// The size of a value that needs a request of its own.
@@ -97,6 +100,10 @@ struct Buffers<R> {
 
 impl Context {
     pub async fn serve(&self, reader: impl AsyncRead + Unpin, sender: mpsc::Sender<Bytes>) {
+        stall::scope(self.arrival, self.run(reader, sender)).await;
+    }
+
+    async fn run(&self, reader: impl AsyncRead + Unpin, sender: mpsc::Sender<Bytes>) {
         let mut buffers = Buffers {
             input: Some(Input::new(reader)),
             last_id: 0,
@@ -116,6 +123,11 @@ impl Context {
         let mut last_id_at_tick = 0;
 
         loop {
+            // The client repeats only the requests for which it is still waiting.
+            if buffers.input.is_some() && stall::is_stale(self.arrival) {
+                buffers.go_away("the node was stalled");
+            }
+
             while buffers.has_capacity(calls.len())
                 && let Some(frame) = buffers.next_request()
             {
