@@ -38,6 +38,7 @@ pub mod outage;
 pub mod plain_http;
 pub mod plans;
 pub mod power_cut;
+pub mod proxies;
 pub mod redis;
 pub mod registers;
 pub mod set;

@@ -1,57 +1,33 @@
 //! Clients reach the nodes through nginx and HAProxy.
 
-use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary, ports};
+use integration_tests::proxies::{
+    HAPROXY, HAPROXY_HTTP, NGINX, haproxy, nginx, wait_listening, with_addresses,
+};
 use integration_tests::wait::wait_for;
+use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::{Client, ClientOptions, Precondition, PutOptions, Routing};
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
+use parking_lot::Mutex;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::histories::start;
 use crate::multiplexing::check_concurrent_calls;
 
-const NGINX: &str = include_str!("../../../deploy/nginx.conf");
-const HAPROXY: &str = include_str!("../../../deploy/haproxy.cfg");
 const BARE_NGINX: &str =
     "server { listen 10.0.0.9:7400; location / { proxy_pass http://10.0.0.1:7400; } }";
 
 /// Streams requests, but keeps the default limit on their size.
 const STREAMING_NGINX: &str = "server { listen 10.0.0.9:7400; location / { \
     proxy_pass http://10.0.0.1:7400; proxy_http_version 1.1; proxy_request_buffering off; } }";
-
-/// Returns a command for a proxy binary that `scripts/proxies` has unpacked.
-fn proxy_command(name: &str) -> Command {
-    let root = std::env::var_os("PROXIES").map_or(PathBuf::from("/"), PathBuf::from);
-    let libraries = root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
-    let libraries = format!("{}:{}", libraries.display(), root.join("usr/lib").display());
-    let mut command = Command::new(root.join("usr/sbin").join(name));
-    command.env("LD_LIBRARY_PATH", libraries).kill_on_drop(true);
-    command
-}
-
-fn with_addresses(text: &str, cluster: &Cluster, proxy: &str) -> String {
-    let nodes = (1..).zip(cluster.addresses());
-    let text = text.replace("10.0.0.9:7400", proxy);
-    nodes.fold(text, |text, (number, node)| text.replace(&format!("10.0.0.{number}:7400"), &node))
-}
-
-pub fn nginx(http: &str, directory: &Path) -> anyhow::Result<Child> {
-    let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
-        .map(|kind| format!("{kind}_temp_path {kind};"))
-        .concat();
-    let main = "daemon off; master_process off; pid pid; events {}";
-    let file = directory.join("nginx.conf");
-    std::fs::write(&file, format!("{main} http {{ access_log off; {paths}\n{http} }}"))?;
-    let mut command = proxy_command("nginx");
-    command.args(["-e", "stderr", "-p"]).arg(directory).arg("-c").arg(file);
-    command.spawn().context("cannot start nginx; see scripts/proxies")
-}
 
 fn kvctl(cluster: &Cluster, proxy: &str, arguments: &[&str]) -> anyhow::Result<Command> {
     let mut command = Command::new(find_binary("kvctl", "KVCTL")?);
@@ -123,7 +99,8 @@ async fn clients_work_through_nginx_with_its_defaults_and_with_ours() -> anyhow:
     let cluster = start(3, 4).await?;
     for http in [BARE_NGINX, STREAMING_NGINX, NGINX] {
         let (port, directory) = (ports::reserve()?, tempfile::tempdir()?);
-        let _proxy = nginx(&with_addresses(http, &cluster, &port.address()), directory.path())?;
+        let _proxy =
+            nginx(&with_addresses(http, &cluster.addresses(), &port.address()), directory.path())?;
         check_through(&cluster, &port.address()).await?;
     }
     cluster.finish()
@@ -135,13 +112,82 @@ async fn clients_work_through_haproxy_with_and_without_tls_while_a_node_is_down(
     for (is_secure, probe) in [(false, ""), (true, " check-ssl verify none")] {
         let options = ClusterOptions { partitions: 4, is_secure, ..Default::default() };
         let (cluster, port) = (Cluster::start(options).await?, ports::reserve()?);
-        let text = with_addresses(HAPROXY, &cluster, &port.address());
-        let file = cluster.directory().join("haproxy.cfg");
-        std::fs::write(&file, text.replace("rise 2", &format!("rise 2{probe}")))?;
-        let _proxy = proxy_command("haproxy").args(["-q", "-db", "-f"]).arg(file).spawn()?;
+        let text = with_addresses(HAPROXY, &cluster.addresses(), &port.address());
+        let _proxy =
+            haproxy(&text.replace("rise 2", &format!("rise 2{probe}")), cluster.directory())?;
         cluster.node(0).kill()?;
         check_through(&cluster, &port.address()).await?;
         cluster.finish()?;
+    }
+    Ok(())
+}
+
+/// Records each write with the length of its body. Disconnects instead of responding to a write of `crash`.
+async fn serve_as_node(stream: TcpStream, writes: Arc<Mutex<Vec<String>>>) -> anyhow::Result<()> {
+    let mut stream = BufReader::new(stream);
+    loop {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            ensure!(stream.read_line(&mut head).await? > 0, "the proxy has disconnected");
+        }
+        let head = head.to_lowercase();
+        let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+        let mut body = vec![0; length.map_or(Ok(0), str::parse)?];
+        stream.read_exact(&mut body).await?;
+
+        let (request, _) = head.split_once(" http/").context("no request line")?;
+        if !request.starts_with("get") {
+            writes.lock().push(format!("{request} {}", body.len()));
+        }
+        ensure!(!request.ends_with("crash"), "crashed");
+        stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await?;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn our_settings_repeat_a_write_only_if_it_has_reached_no_node() -> anyhow::Result<()> {
+    let crashes = [
+        Request::put("/crash", "v"),
+        Request::new("DELETE", "/crash"),
+        Request::put("/crash", vec![0; 200_000]),
+    ];
+    for (text, crash) in [NGINX, HAPROXY_HTTP]
+        .into_iter()
+        .flat_map(|text| crashes.iter().map(move |crash| (text, crash)))
+    {
+        let (dead, port, directory) = (ports::reserve()?, ports::reserve()?, tempfile::tempdir()?);
+        let writes = Arc::<Mutex<Vec<String>>>::default();
+        let mut nodes = vec![dead.address()];
+        for _ in 0..2 {
+            let listener = TcpListener::bind("127.0.0.1:0").await?;
+            nodes.push(listener.local_addr()?.to_string());
+            let writes = Arc::clone(&writes);
+            tokio::spawn(async move {
+                while let Ok((stream, _)) = listener.accept().await {
+                    tokio::spawn(serve_as_node(stream, Arc::clone(&writes)));
+                }
+            });
+        }
+        let start = if text == NGINX { nginx } else { haproxy };
+        let _proxy = start(&with_addresses(text, &nodes, &port.address()), directory.path())?;
+        wait_listening(&port.address()).await?;
+
+        // One of these meets the dead node first.
+        let mut wire = Wire::new(port.address());
+        let put = Request::put("/a%2f..//b", vec![0; 90_000]);
+        for _ in 0..3 {
+            let exchange = wire.exchange(&put, READY_DEADLINE).await;
+            ensure!(
+                matches!(&exchange, Exchange::Responded(it) if it.status == 204),
+                "{exchange:?}"
+            );
+        }
+        let exchange = wire.exchange(crash, READY_DEADLINE).await;
+        ensure!(!matches!(&exchange, Exchange::Responded(it) if it.status < 500), "{exchange:?}");
+
+        let mut expected = vec!["put /a%2f..//b 90000".to_owned(); 3];
+        expected.push(format!("{} /crash {}", crash.method.to_lowercase(), crash.body.len()));
+        assert_eq!(*writes.lock(), expected);
     }
     Ok(())
 }

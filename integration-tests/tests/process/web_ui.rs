@@ -94,7 +94,7 @@ async fn a_remembered_login_gives_no_access_to_keys() -> anyhow::Result<()> {
          proxy_set_header Host $http_host; }} }}",
         port.address()
     );
-    let _proxy = crate::proxies::nginx(&server, cluster.directory())?;
+    let _proxy = integration_tests::proxies::nginx(&server, cluster.directory())?;
     wait_for("the proxy", READY_DEADLINE, async || {
         tokio::net::TcpStream::connect(port.address()).await.map_err(|error| error.to_string())
     })
