@@ -256,6 +256,7 @@ schemathesis: setup programs
 chaos: long-runs cuts
 	"$(CARGO_TARGET_DIR)/release/linearizability" --seed "$${RINGKV_SEED:-$$RANDOM}" --operations 20000
 	"$(CARGO_TARGET_DIR)/release/linearizability" --seed "$${RINGKV_SEED:-$$RANDOM}" --operations 20000 --plans
+	PROXIES=$$(scripts/proxies) "$(CARGO_TARGET_DIR)/release/linearizability" --seed "$${RINGKV_SEED:-$$RANDOM}" --libraries --rounds 1
 	"$(CARGO_TARGET_DIR)/release/kills" --kills 21 --partitions 256
 	"$(CARGO_TARGET_DIR)/release/absence" --mebibytes 256
 	"$(CARGO_TARGET_DIR)/release/counter"

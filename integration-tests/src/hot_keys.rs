@@ -18,7 +18,7 @@ use crate::redis::RedisCaller;
 
 pub const KEY_PREFIX: &str = "hot-";
 /// Number of keys in use at a time.
-const HOT_KEYS: usize = 6;
+pub(crate) const HOT_KEYS: usize = 6;
 /// Reads that a client sends concurrently. This exercises follower reads that arrive while the
 /// follower is already querying its leader for another read.
 const CONCURRENT_READS: usize = 3;
@@ -66,6 +66,34 @@ fn name(slot: usize, generation: usize) -> String {
     format!("{KEY_PREFIX}{slot}-{generation}")
 }
 
+/// Tells clients about [freezes](crate::nemesis::Fault::Freeze).
+#[derive(Debug, Default)]
+pub struct Freezes {
+    /// Incremented before and after a node is paused.
+    edges: AtomicUsize,
+    /// Held exclusively while a node's clocks stand still.
+    pub clocks: tokio::sync::RwLock<()>,
+}
+
+impl Freezes {
+    /// Pauses a node with `pause`.
+    pub fn begin<T>(&self, pause: impl FnOnce() -> T) -> T {
+        self.edges.fetch_add(1, Ordering::SeqCst);
+        let result = pause();
+        self.edges.fetch_add(1, Ordering::SeqCst);
+        result
+    }
+
+    pub fn edges(&self) -> usize {
+        self.edges.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether a freeze may have begun since [`Freezes::edges`] returned this number.
+    pub fn has_begun_since(&self, edges: usize) -> bool {
+        edges % 2 == 1 || self.edges() > edges
+    }
+}
+
 /// The state that the clients of a run share.
 #[derive(Debug, Default)]
 pub struct Shared {
@@ -73,11 +101,12 @@ pub struct Shared {
     pub stop: Arc<AtomicBool>,
     pub operations: AtomicUsize,
     pub unknown: AtomicUsize,
+    pub freezes: Arc<Freezes>,
 }
 
 impl Shared {
     /// Counts an operation, unless it was not applied or is a read without a response.
-    fn count(&self, operation: &Operation) {
+    pub(crate) fn count(&self, operation: &Operation) {
         let is_unknown = operation.outcome == Outcome::Unknown;
         if operation.outcome == Outcome::NotApplied || is_unknown && !operation.call.is_write() {
             return;

@@ -8,7 +8,8 @@
 //!
 //! Reading order: [`wait`], [`cluster`], [`shim`], [`wire`], [`caller`], [`ledger`], [`load`],
 //! [`browser`]; then [`history`], [`checker`], [`hot_keys`], [`journals`], [`set`], [`registers`],
-//! [`list_append`], [`churn`], [`network`] and [`nemesis`], which [`linearizability`] combines.
+//! [`list_append`], [`user_clients`], [`churn`], [`network`] and [`nemesis`], which
+//! [`linearizability`] combines.
 
 pub mod absence;
 pub mod background;
@@ -46,6 +47,7 @@ pub mod shim;
 #[cfg(any(test, all(feature = "faults", feature = "long-runs")))]
 pub mod simulation;
 pub mod skew;
+pub mod user_clients;
 pub mod wait;
 pub mod watch_checker;
 pub mod wire;

@@ -1,6 +1,7 @@
 //! A linearizability run under faults. Clients of [hot keys](crate::hot_keys), [journals], [a
 //! set](crate::set), [registers] and [lists](list_append) run while nodes are killed, paused, cut
-//! off, added and removed. Their histories are checked at the end.
+//! off, added and removed. Their histories are checked at the end. A run can instead use the
+//! [clients that users have](crate::user_clients).
 //!
 //! All random choices derive from one seed. The processes are real, so the seed reproduces the
 //! choices of a run, but not its interleaving.
@@ -30,6 +31,7 @@ use crate::plans::{PLAN_DEADLINE, kvctl_ok, wait_check};
 use crate::registers::{self, RegisterClient};
 use crate::set::{self, SetClient};
 use crate::shim::Shim;
+use crate::user_clients::{Library, Route, Usage, UserClients};
 use crate::wait::hold;
 use crate::watch_checker::WatchChecker;
 
@@ -77,6 +79,8 @@ pub struct RunOptions {
     pub is_legacy: bool,
     /// Whether every second hot-key client uses the Redis protocol.
     pub uses_redis: bool,
+    /// Whether the [users' libraries](crate::user_clients) replace the harness's own clients.
+    pub uses_libraries: bool,
     /// Whether the run is meant to find a violation, in which case no logs are kept for debugging.
     pub is_violation_expected: bool,
 }
@@ -103,6 +107,7 @@ impl RunOptions {
             arguments: Vec::new(),
             is_legacy: false,
             uses_redis: false,
+            uses_libraries: false,
             is_violation_expected: false,
         }
     }
@@ -116,6 +121,24 @@ impl RunOptions {
             kinds,
             unknown_min: 20,
             batch_clients: 1,
+            ..Self::small(seed)
+        }
+    }
+
+    /// Returns the options of a run in which the users' libraries meet each freeze once. The freezes
+    /// are given in seconds, with running and with stopped clocks.
+    pub fn with_libraries(seed: u64, running: &[u64], stopped: &[u64]) -> Self {
+        let freeze = |stops_clocks| move |&seconds: &u64| Fault::Freeze { seconds, stops_clocks };
+        let kinds: Vec<_> =
+            running.iter().map(freeze(false)).chain(stopped.iter().map(freeze(true))).collect();
+        Self {
+            uses_libraries: true,
+            is_secure: false,
+            operations_min: 0,
+            unknown_min: 0,
+            faults_min: kinds.len(),
+            kinds,
+            deadline: Duration::from_secs(1800),
             ..Self::small(seed)
         }
     }
@@ -169,6 +192,7 @@ pub struct Report {
     pub set: set::Verdict,
     pub registers: registers::Verdict,
     pub transactions: list_append::Verdict,
+    pub libraries: BTreeMap<(Library, Route), Usage>,
     /// Number of faults that were injected while moves were in progress.
     pub faults_during_moves: usize,
     /// Number of faults of each kind.
@@ -226,8 +250,13 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
     let (clock, started) = (RunClock::start(), Instant::now());
     let mut clients = Clients::start(&cluster, options, redis.as_ref(), clock)?;
     let lists = options.transactions.map(|it| Workload::start(&cluster, it));
+    let users = match options.uses_libraries {
+        true => Some(UserClients::start(&cluster, &clients.shared, options.seed, clock).await?),
+        false => None,
+    };
     let random = SmallRng::seed_from_u64(options.seed);
-    let mut nemesis = Nemesis::new(&cluster, options.kinds.clone(), random);
+    let freezes = Arc::clone(&clients.shared.freezes);
+    let mut nemesis = Nemesis::new(&cluster, options.kinds.clone(), random).with_freezes(freezes);
     let injected =
         inject_until_minimums(&mut nemesis, options, &clients.shared, clock, started).await;
     clients.shared.stop.store(true, Ordering::Relaxed);
@@ -245,6 +274,10 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
     let late = nemesis.into_late_reads();
     let late_reads = late.iter().filter(|read| read.outcome != Outcome::Unknown).count();
     history.extend(late);
+    let libraries = match users {
+        Some(users) => users.finish(&cluster, &mut history, clock).await?,
+        None => BTreeMap::new(),
+    };
     let checking = Instant::now();
     let verdict = match checker::check(&history, cluster.directory()) {
         Ok(verdict) => verdict,
@@ -266,6 +299,7 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
     ensure!(options.batch_clients == 0 || registers.writes > 0, "no batch has written anything");
     let set = clients.set.join_next().await.transpose()?.transpose()?.unwrap_or_default();
     let journals = journals::check(&cluster.addresses(), calls).await?;
+    history.retain(|operation| operation.key.starts_with(KEY_PREFIX));
     let events = match watch_checker {
         Some(watch_checker) => watch_checker.check(&history).await?,
         None => 0,
@@ -284,6 +318,7 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
         set,
         registers,
         transactions,
+        libraries,
         faults_during_moves,
         faults,
         plans,
@@ -306,6 +341,8 @@ async fn start_cluster(
         binary: options.binary.clone(),
         arguments: options.arguments.clone(),
         preload: Some(Shim::build()?),
+        serves_redis: options.uses_libraries,
+        has_own_clocks: options.uses_libraries,
         is_secure: options.is_secure && redis.is_none(),
         ..ClusterOptions::default()
     })
@@ -342,6 +379,10 @@ impl Clients {
         clock: RunClock,
     ) -> anyhow::Result<Self> {
         let mut clients = Self::default();
+        if options.uses_libraries {
+            return Ok(clients);
+        }
+
         let addresses = cluster.addresses();
         let mut seeds = SmallRng::seed_from_u64(!options.seed);
         let mut random = || SmallRng::seed_from_u64(seeds.random());

@@ -4,6 +4,7 @@
 //! After each fault, the cluster must recover and serve again. Otherwise the run fails.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -18,7 +19,7 @@ use crate::caller::{outcome_of, request_of};
 use crate::churn::Churn;
 use crate::cluster::{Cluster, Node, find_binary};
 use crate::history::{Call, Operation, Outcome, RunClock};
-use crate::hot_keys::HotKeys;
+use crate::hot_keys::{Freezes, HotKeys};
 use crate::network::{LinkFault, Links, Outage, Packets};
 use crate::power_cut::{Loss, lose_unsynced};
 use crate::wait::{hold, wait_for};
@@ -48,6 +49,9 @@ pub enum Fault {
     KillLeader,
     /// SIGSTOP of a leader for longer than an election takes, with reads queued in its sockets.
     PauseLeader,
+    /// Like [`Fault::PauseLeader`], for this many seconds. Stopping the clocks needs
+    /// [own clocks](crate::cluster::ClusterOptions::has_own_clocks).
+    Freeze { seconds: u64, stops_clocks: bool },
     /// SIGSTOP of a random node for about as long as leases and elections take.
     PauseBriefly,
     /// SIGSTOP of two nodes at the same time.
@@ -134,6 +138,7 @@ impl Fault {
 pub struct Nemesis<'a> {
     cluster: &'a Cluster,
     links: Option<&'a Links>,
+    freezes: Arc<Freezes>,
     random: SmallRng,
     kinds: Vec<Fault>,
     fault_counts: BTreeMap<Fault, usize>,
@@ -151,6 +156,7 @@ impl<'a> Nemesis<'a> {
         Self {
             cluster,
             links: None,
+            freezes: Arc::default(),
             random,
             kinds,
             fault_counts: faulted,
@@ -164,6 +170,12 @@ impl<'a> Nemesis<'a> {
     #[must_use]
     pub fn with_links(self, links: &'a Links) -> Self {
         Self { links: Some(links), ..self }
+    }
+
+    /// Announces its pauses of leaders in `freezes`.
+    #[must_use]
+    pub fn with_freezes(self, freezes: Arc<Freezes>) -> Self {
+        Self { freezes, ..self }
     }
 
     /// Returns the number of faults that were injected while moves were in progress.
@@ -243,7 +255,26 @@ impl<'a> Nemesis<'a> {
                 self.cluster.node(leader).kill()?;
                 self.cluster.node(leader).start()?;
             }
-            Fault::PauseLeader => self.pause_leader(keys, clock).await?,
+            Fault::PauseLeader => {
+                let length = Duration::from_millis(self.random.random_range(2000..4500));
+                self.pause_leader(keys, clock, Node::pause, length).await?;
+            }
+            Fault::Freeze { seconds, stops_clocks: false } => {
+                self.pause_leader(keys, clock, Node::pause, Duration::from_secs(seconds)).await?;
+            }
+            Fault::Freeze { seconds, stops_clocks: true } => {
+                let freezes = Arc::clone(&self.freezes);
+                let _stopped = freezes.clocks.write().await;
+                self.pause_leader(
+                    keys,
+                    clock,
+                    Node::pause_with_clocks,
+                    Duration::from_secs(seconds),
+                )
+                .await?;
+                // Time synchronization corrects the wall clock soon after a machine resumes.
+                self.cluster.nodes().iter().try_for_each(|node| node.clock()?.shift(0))?;
+            }
             Fault::PauseBriefly => {
                 self.cluster.node(victim).pause()?;
                 self.hold_for(200..1500).await;
@@ -416,7 +447,13 @@ impl<'a> Nemesis<'a> {
 
     /// Pauses a leader until its successors have accepted writes. Queues reads in its sockets
     /// before resuming it, so that the stale leader handles them first.
-    async fn pause_leader(&mut self, keys: &HotKeys, clock: RunClock) -> anyhow::Result<()> {
+    async fn pause_leader(
+        &mut self,
+        keys: &HotKeys,
+        clock: RunClock,
+        pause: fn(&Node) -> anyhow::Result<()>,
+        length: Duration,
+    ) -> anyhow::Result<()> {
         let leader = self.leader(keys).await?;
         let node = self.cluster.node(leader);
         let mut led = Vec::new();
@@ -430,8 +467,8 @@ impl<'a> Nemesis<'a> {
         for _ in 0..LATE_READS {
             waiting.push(Connection::open(&node.client_address()).await?);
         }
-        node.pause()?;
-        self.hold_for(2000..4500).await;
+        self.freezes.begin(|| pause(node))?;
+        hold(length).await;
         let mut readers = JoinSet::new();
         for (number, mut connection) in (0..).zip(waiting) {
             let Some(slot) = led.choose(&mut self.random) else { break };

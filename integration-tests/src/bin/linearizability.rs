@@ -21,6 +21,10 @@ struct Arguments {
     /// Also run transactions, and check them for strict serializability.
     #[arg(long)]
     transactions: bool,
+    /// Use the Rust and Python clients and redis-py, directly and behind proxies, and freeze nodes for up
+    /// to 70 s, with running and with stopped clocks.
+    #[arg(long, conflicts_with_all = ["plans", "transactions", "cuts"])]
+    libraries: bool,
     /// Inject network faults instead of pausing processes; see `scripts/cuts`.
     #[arg(long)]
     cuts: bool,
@@ -37,6 +41,10 @@ async fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
     println!("RINGKV_SEED={}", arguments.seed);
     let mut options = RunOptions::full(arguments.seed, arguments.operations);
+    if arguments.libraries {
+        let seconds = [1, 2, 4, 8, 20, 70];
+        options = RunOptions::with_libraries(arguments.seed, &seconds, &seconds);
+    }
     if arguments.cuts {
         // Lower the load, because packets cost more CPU time when they pass through the virtual
         // switch.

@@ -1,6 +1,7 @@
 //! Client histories are linearizable under faults.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::ensure;
 use integration_tests::cluster::find_binary;
@@ -21,6 +22,34 @@ async fn hot_keys_stay_linearizable_while_three_nodes_join_and_leave() -> anyhow
     let report = run(&RunOptions::with_plans(seed_from_environment()?)).await?;
     println!("{report:#?}");
     ensure!(report.plans.len() >= 2, "only {} plans reached the serving phase", report.plans.len());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_libraries_stay_linearizable_through_short_freezes() -> anyhow::Result<()> {
+    check_libraries(&[1, 8], &[3]).await
+}
+
+/// The longest freeze outlasts the idempotency window of a minute.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_libraries_stay_linearizable_through_long_freezes() -> anyhow::Result<()> {
+    check_libraries(&[3, 70], &[]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_libraries_stay_linearizable_through_long_freezes_with_stopped_clocks()
+-> anyhow::Result<()> {
+    check_libraries(&[], &[1, 8, 70]).await
+}
+
+async fn check_libraries(running: &[u64], stopped: &[u64]) -> anyhow::Result<()> {
+    let report =
+        run(&RunOptions::with_libraries(seed_from_environment()?, running, stopped)).await?;
+    println!("{report:#?}");
+
+    let longest_write = report.libraries.values().map(|usage| usage.longest_write).max();
+    ensure!(longest_write > Some(Duration::from_millis(1500)), "no client has given up an attempt");
+    ensure!(report.late_reads > 0, "no read was waiting for a node that was resumed");
     Ok(())
 }
 
