@@ -300,9 +300,19 @@ async fn a_leader_does_not_commit_a_transaction_that_was_running_when_it_was_sus
     let cluster = Cluster::start(ClusterOptions { has_own_clocks: true, ..options() }).await?;
     let leader = cluster.leader_of(0, b"late").await?;
     let mut redis = Redis::connect(&cluster.node(leader).redis_address()?).await?;
-    redis.expect("MULTI -> +OK\nINCR late -> +QUEUED").await?;
-    // The scripts take about a second.
-    redis.pipeline(&["EVAL 'for i = 1, 15000000 do end' 1 late"; 12]).await?;
+
+    // Find the number of scripts that keeps this machine busy for long enough.
+    let mut scripts = vec!["EVAL 'for i = 1, 200000 do end' 1 late"; 4];
+    loop {
+        let began = Instant::now();
+        redis.pipeline(&[&["MULTI"], &scripts[..], &["EXEC"]].concat()).await?;
+        if began.elapsed() >= Duration::from_millis(300) {
+            break;
+        }
+        scripts = scripts.repeat(2);
+    }
+
+    redis.pipeline(&[&["MULTI", "INCR late"], &scripts[..]].concat()).await?;
     redis.send_bytes(b"PING\r\nEXEC\r\n").await?;
     ensure!(redis.reply().await? == "+QUEUED");
 
@@ -313,7 +323,7 @@ async fn a_leader_does_not_commit_a_transaction_that_was_running_when_it_was_sus
     cluster.nodes().iter().try_for_each(Node::resume)?;
 
     let reply = redis.whole_reply().await?;
-    ensure!(reply.ends_with("nothing was changed"), "{reply}");
+    ensure!(reply.ends_with("the node was stalled; nothing was changed"), "{reply}");
     expect_no_late_key(&cluster).await?;
     cluster.finish()
 }

@@ -285,6 +285,24 @@ fn a_command_waits_until_its_deadline_or_the_leaders_limit_and_is_not_applied() 
 }
 
 #[test]
+fn a_stall_rejects_the_writes_that_are_not_proposed_but_still_releases_locks() {
+    let mut cluster = Cluster::new();
+    cluster.lock(1, &["locked"]);
+    cluster.lock(2, &["released"]);
+    let blocked = cluster.submit(put("locked", "v"));
+    let waiting = cluster.send(put("free", "v"));
+    cluster.send(resolve(2, None));
+    cluster.trio.inject(cluster.leader, Event::Resumed);
+
+    for request in [blocked, waiting] {
+        assert_eq!(cluster.wait_for(request), Reply::Rejected(Rejection::DeadlineExceeded));
+    }
+    cluster.submit(resolve(1, None));
+    assert_eq!(cluster.gate(cluster.leader).intents(), 0);
+    assert_eq!(["locked", "free"].map(|key| cluster.value(cluster.leader, key)), [None, None]);
+}
+
+#[test]
 fn nothing_waits_for_an_overdue_lock() {
     let mut cluster = Cluster::new();
     cluster.submit(prepare_with(1, &["k"], |it| it.ttl_ms = 100));
