@@ -111,6 +111,8 @@ def before_call(context, case, kwargs):
     make_consistent(query)
     name_existing(query)
     make_consistent(headers)
+    # A stamp is valid only if it comes from the cluster's time.
+    headers.pop("KV-Stamp", None)
     if "KV-Idempotency-Window" in headers:
         headers.setdefault("Idempotency-Key", case.id)
     if "wait" in query:

@@ -25,6 +25,7 @@ use kvcore::partition::transaction::CutId;
 use kvcore::partition::{Command, Record, RestoredRecord, WriteOutcome};
 use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
+use kvcore::stamp::{Stamp, TimelineTime};
 use kvcore::transaction::driver::{Allowance, ResponseBuffer};
 use kvcore::{Level, Version};
 use kvredis::Reply;
@@ -97,6 +98,9 @@ pub trait KeyService: Debug + Send + Sync + 'static {
     /// Returns the cluster's time in Unix milliseconds.
     fn clock_ms(&self) -> u64;
 
+    /// Returns the time with which clients stamp their writes, unless the node has just started.
+    fn timeline_time(&self) -> Option<TimelineTime>;
+
     /// Refreshes the view from group 0's leader and returns it. Falls back to the local view on a
     /// timeout.
     fn newest_view(&self) -> BoxFuture<'_, Option<Arc<View>>>;
@@ -111,6 +115,7 @@ pub trait KeyService: Debug + Send + Sync + 'static {
     fn write(
         &self,
         command: Command,
+        stamp: Option<Stamp>,
         options: RequestOptions,
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>>;
@@ -119,10 +124,11 @@ pub trait KeyService: Debug + Send + Sync + 'static {
     fn write_beyond_quotas(
         &self,
         command: Command,
+        stamp: Option<Stamp>,
         options: RequestOptions,
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
-        self.write(command, options, ticket)
+        self.write(command, stamp, options, ticket)
     }
 
     /// Returns whether this node leads the key, and could not complete a write within `timeout`. The caller must then
@@ -438,7 +444,7 @@ pub trait AdminService: KeyService {
     fn restore(
         &self,
         above: Version,
-        records: Vec<RestoredRecord>,
+        records: (Vec<RestoredRecord>, Option<Stamp>),
         deadline: Instant,
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<(), RequestError>>;

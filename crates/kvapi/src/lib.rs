@@ -45,6 +45,7 @@ pub mod scan;
 pub mod schemas;
 pub mod scrub;
 pub mod seeds;
+pub mod stamp;
 pub mod stream;
 pub mod token;
 pub mod ttl;

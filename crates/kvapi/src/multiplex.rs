@@ -15,6 +15,7 @@ use crate::headers::{
     IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW, KV_PARTITION, KV_RING_EPOCH, KV_ROUTE, KV_SERVED_BY,
     KV_TIMEOUT_MS,
 };
+use crate::stamp::{KV_STAMP, KV_TIMELINE};
 
 /// Path of the route.
 pub const MULTIPLEX_PATH: &str = "/v1/multiplex";
@@ -237,6 +238,8 @@ fn header_name(name: &[u8]) -> Option<HeaderName> {
         b"kv-ring-epoch" => KV_RING_EPOCH,
         b"kv-route" => KV_ROUTE,
         b"kv-served-by" => KV_SERVED_BY,
+        b"kv-stamp" => KV_STAMP,
+        b"kv-timeline" => KV_TIMELINE,
         b"kv-timeout-ms" => KV_TIMEOUT_MS,
         other => HeaderName::from_bytes(other).ok()?,
     })

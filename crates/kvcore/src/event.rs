@@ -24,6 +24,7 @@ use crate::rejection::Rejection;
 use crate::shard_message::ShardMessage;
 use crate::shards::ShardId;
 use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
+use crate::stamp::Stamp;
 use crate::storage::{FetchedRow, Prefetch, PrefetchTicket};
 use crate::time::Time;
 use crate::write_delay::WriteDelay;
@@ -47,6 +48,8 @@ pub enum Event<R> {
         reply: R,
         /// Until when the command may wait for a lock or a hold. The core may stop waiting earlier.
         wait_until: Time,
+        /// When the command may take effect. `None` sets no limit.
+        stamp: Option<Stamp>,
     },
     /// A linearizable read that could not be confirmed outside the core.
     Read { partition: PartitionId, reply: R },
@@ -187,7 +190,7 @@ pub enum Event<R> {
 impl<R> Event<R> {
     /// Creates a write that waits for locks for as long as the core allows.
     pub fn write(partition: PartitionId, command: Command, reply: R) -> Self {
-        Self::Write { partition, command, reply, wait_until: Time::NEVER }
+        Self::Write { partition, command, reply, wait_until: Time::NEVER, stamp: None }
     }
 }
 

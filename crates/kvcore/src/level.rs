@@ -260,6 +260,8 @@ impl Level {
     pub const PROTECTED_OLD_OWNERS: Self = Self(19);
     /// Nodes confirm each other's leaderships for reads outside the core, and leases are a setting.
     pub const CONFIRMED_READS: Self = Self(19);
+    /// A write can carry the time of its first attempt, and then does not take effect late.
+    pub const WRITE_STAMPS: Self = Self(19);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::VERDICTS;

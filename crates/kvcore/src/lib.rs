@@ -51,6 +51,7 @@ pub mod shard_message;
 pub mod shards;
 pub mod snapshot;
 pub mod stall;
+pub mod stamp;
 pub mod storage;
 #[cfg(any(test, feature = "test-store"))]
 #[path = "node/tests/store.rs"]

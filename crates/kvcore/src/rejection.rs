@@ -12,6 +12,7 @@ use crate::codec::Since;
 use crate::flow::Limit;
 use crate::ids::ClusterId;
 use crate::overload::Overload;
+use crate::stamp::StampRejection;
 
 /// Why a node did not serve a request. Every variant but [`Rejection::OutcomeUnknown`] means that
 /// nothing was changed.
@@ -87,6 +88,10 @@ pub enum Rejection {
     /// feature level 19.
     #[error("the replicas of partition {partition} differ")]
     Disputed { partition: PartitionId },
+    /// The write's stamp has expired, is in the future, or is from another timeline. Since feature
+    /// level 19.
+    #[error("the write's stamp is not valid")]
+    Stamp(StampRejection),
 }
 
 impl Rejection {

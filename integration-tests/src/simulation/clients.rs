@@ -6,6 +6,8 @@
 //! outcome is retried only if it has an idempotency key. All its attempts then carry the same
 //! value, which must take effect at most once.
 //!
+//! All attempts of a write carry the same [stamp](super::stamps).
+//!
 //! Some values expire, and some requests append to [journals](crate::checker::journal).
 
 use std::collections::BTreeMap;
@@ -15,7 +17,8 @@ use kvcore::partition::{
     Action, Command, Condition, IdempotencyKey, Lifetime, SingleOutcome, StoredResult, Write,
     WriteOutcome, WriteResult,
 };
-use kvcore::{Event, GroupId, Level, Rejection, Reply, Version};
+use kvcore::stamp::{Stamp, StampRejection};
+use kvcore::{Event, GroupId, Level, Rejection, Reply, Time, Version};
 
 use super::journal;
 use super::profile::{MICROS, MILLIS, SECONDS};
@@ -101,6 +104,10 @@ pub struct Request {
     in_doubt: bool,
     /// The cluster's wall time when a node first received the request.
     first_received_ms: Option<u64>,
+    /// `None` while the client does not know the time.
+    stamp: Option<Stamp>,
+    /// Each machine's monotonic clock at the invocation.
+    first_clocks: Vec<Time>,
     /// The value of the last attempt.
     pub value: Bytes,
     /// The values of the attempts that were rejected as not applied.
@@ -200,6 +207,8 @@ impl World {
             has_idempotency_key,
             in_doubt: false,
             first_received_ms: None,
+            stamp: None,
+            first_clocks: self.monotonic_clocks(),
             value: Bytes::new(),
             rejected: Vec::new(),
             response: None,
@@ -234,7 +243,23 @@ impl World {
             _ => self.rng.index(self.nodes.len()),
         };
         let delay = self.rng.within(&(50 * MICROS..MILLIS));
+        self.stamp_write(node, number);
         self.after(delay, SimEvent::RequestArrives { node, attempt });
+    }
+
+    /// Stamps a request that writes, unless it has a stamp.
+    fn stamp_write(&mut self, node: usize, number: usize) {
+        let request = &self.requests[number];
+        if request.operation == ClientOperation::Read {
+            return;
+        }
+
+        let lifetime_ms = match request.has_idempotency_key {
+            true => IDEMPOTENCY_WINDOW_MS,
+            false => self.clients[request.client].timeout() / MILLIS,
+        };
+        let stamp = request.stamp.or_else(|| self.stamp(node, request.invoked, lifetime_ms));
+        self.requests[number].stamp = stamp;
     }
 
     fn is_current(&self, attempt: Attempt) -> bool {
@@ -260,11 +285,21 @@ impl World {
             return;
         };
 
+        let stamp = self.requests[attempt.request].stamp.filter(|_| self.checks_stamps(node));
+        if stamp.is_none() && self.checks_stamps(node) {
+            self.respond(attempt, Response::NotApplied(None));
+            return;
+        }
+
         let partition = key.partition;
         let group = GroupId::of_partition(key.partition);
-        self.submit(node, group, Requester::Client(attempt), |reply| {
-            Event::write(partition, command, reply)
+        let submitted = self.submit(node, group, Requester::Client(attempt), |reply| {
+            Event::Write { partition, command, reply, wait_until: Time::NEVER, stamp }
         });
+        if let Some(stamp) = stamp {
+            let first_clocks = self.requests[attempt.request].first_clocks.clone();
+            self.note_stamped_write(submitted, stamp, &first_clocks);
+        }
     }
 
     /// Returns whether a retry comes after its idempotency window. Clients retry only briefly, so this needs
@@ -336,11 +371,21 @@ impl World {
             window_ms: IDEMPOTENCY_WINDOW_MS,
             is_packed: false,
             hashes_long_key: view.level >= Level::HASHED_IDEMPOTENCY_ROWS,
+            valid_until_ms: None,
         })
     }
 
     /// Handles a core's reply to a client's attempt.
     pub(super) fn handle_client_reply(&mut self, node: usize, attempt: Attempt, reply: Reply) {
+        let is_current = self.is_current(attempt);
+        let request = &mut self.requests[attempt.request];
+        if let Reply::Rejected(Rejection::Stamp(rejection)) = reply
+            && is_current
+            && (!request.in_doubt || rejection == StampRejection::Renewable)
+        {
+            request.stamp = None;
+        }
+
         let key = &self.keys[self.requests[attempt.request].key];
         let is_wrong = self.may_misjudge(node, GroupId::of_partition(key.partition), &key.bytes);
         let hint = |leader: Option<placement::NodeId>| {

@@ -7,6 +7,7 @@
 //! - [`wrong_rows`]: replicas that differ silently, until a comparison finds them;
 //! - [`clients`], [`journal`], [`watchers`], [`nemesis`], [`operator`]: the workload and the
 //!   faults;
+//! - `stamps`: the times that clients give their writes;
 //! - [`wall_clocks`]: wrong clocks, their steps and their corrections;
 //! - [`delays`]: machines that are paused with their clocks, and requests that wait for minutes;
 //! - [`transactions`]: routing, reads, watches, transactions, the recovery of their locks, and the cuts of backups;
@@ -47,6 +48,7 @@ pub mod runner;
 pub mod sizes;
 mod slowness;
 mod snapshots;
+mod stamps;
 pub mod transactions;
 pub mod turn;
 pub mod upgrade;

@@ -55,6 +55,8 @@ counters! {
     wrong_boots,
     /// Steps and corrections of wall clocks.
     clock_steps,
+    /// Attempts of writes that reached a node after their stamp had expired.
+    late_writes,
     /// Snapshot chunks received.
     chunks_fetched,
     /// Seconds that nodes spent on the digests of large partitions.

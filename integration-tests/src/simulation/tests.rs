@@ -23,6 +23,7 @@ mod seeds;
 mod shards;
 mod sleep;
 mod slowness;
+mod stamps;
 mod test_cluster;
 mod timeouts;
 mod transactions;

@@ -367,6 +367,7 @@ impl World {
         };
         self.record_trace(5, &[to, number as u64]);
         i8_a_leader_outside_serves_nothing(&pending, &reply)?;
+        self.i30_a_late_write_has_no_effect(to, &reply)?;
         match pending.requester {
             Requester::Client(attempt) => self.handle_client_reply(number, attempt, reply),
             Requester::Transfer => match reply {

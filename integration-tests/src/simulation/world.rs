@@ -171,6 +171,8 @@ pub struct World {
     pub(super) values: u64,
     pub(super) snapshots: u64,
     pub(super) is_healing: bool,
+    /// The pending requests that reached their node after their stamp had expired.
+    pub(super) late_writes: BTreeSet<u64>,
     /// Whether all nodes run the newest binary, with no way back.
     pub(super) is_upgraded: bool,
     pub(super) triggers: Triggers,
@@ -256,6 +258,7 @@ impl World {
             values: 0,
             snapshots: 0,
             is_healing: false,
+            late_writes: BTreeSet::new(),
             is_upgraded,
             triggers: Triggers::default(),
             histories: None,

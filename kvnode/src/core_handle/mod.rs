@@ -197,8 +197,8 @@ impl CoreHandle {
 
     /// Submits a client write. If the queue is full, `reply` immediately receives `Overloaded`.
     pub fn write(&self, partition: PartitionId, command: Command, reply: ReplyTo) {
-        let wait_until = reply.wait_until;
-        self.request(Event::Write { partition, command, reply, wait_until });
+        let ReplyTo { wait_until, stamp, .. } = reply;
+        self.request(Event::Write { partition, command, reply, wait_until, stamp });
     }
 
     /// Submits a linearizable read. If the queue is full, `reply` immediately receives

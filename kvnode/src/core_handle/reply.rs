@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use kvcore::stamp::Stamp;
 use kvcore::{Reply, Time};
 use tokio::sync::oneshot;
 
@@ -20,6 +21,8 @@ pub struct ReplyTo {
     /// Until when a write may wait for a lock.
     pub(super) wait_until: Time,
     pub(super) arrival: Arrival,
+    /// When a write may take effect.
+    pub(super) stamp: Option<Stamp>,
 }
 
 #[derive(Debug)]
@@ -48,7 +51,13 @@ impl ReplyTo {
     }
 
     fn new(destination: Destination, reservation: Option<Reservation>) -> Self {
-        Self { destination, reservation, wait_until: Time::NEVER, arrival: stall::of_request() }
+        Self {
+            destination,
+            reservation,
+            wait_until: Time::NEVER,
+            arrival: stall::of_request(),
+            stamp: None,
+        }
     }
 
     /// Makes a write stop waiting for locks shortly before its deadline, so that its client learns
@@ -57,6 +66,12 @@ impl ReplyTo {
     pub fn with_deadline(self, deadline: Instant) -> Self {
         let wait = clock::time_to_cutoff(deadline);
         Self { wait_until: clock::now() + wait, ..self }
+    }
+
+    /// Makes a write take effect only while its stamp is valid.
+    #[must_use]
+    pub fn with_stamp(self, stamp: Option<Stamp>) -> Self {
+        Self { stamp, ..self }
     }
 
     /// Delivers the reply, and releases the request's reservation.

@@ -112,6 +112,7 @@ pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
         RequestError::TimedOut => overloaded(Overload::Timeout),
         RequestError::Contended => overloaded(Overload::Contention),
         RequestError::OutcomeUnknown => problem(ProblemCode::OutcomeUnknown),
+        RequestError::Stamp(_) => Problem::stamp_expired(),
         RequestError::KeyLength { bytes: 0 } => problem(ProblemCode::EmptyKey),
         RequestError::KeyLength { bytes: _ } => problem(ProblemCode::KeyTooLong),
         RequestError::ValueTooLarge { bytes: _, bytes_max: _ }

@@ -57,7 +57,11 @@ impl PeerService for PeerHandler {
     fn request(&self, from: NodeId, request: PeerRequest, deadline: Instant, responder: Responder) {
         match request {
             PeerRequest::Write { partition, command } => {
-                self.router.store().write_for_peer(partition, command, deadline, responder);
+                self.router.store().write_for_peer(partition, (command, None), deadline, responder);
+            }
+            PeerRequest::StampedWrite { partition, command, stamp } => {
+                let stamped = (command, Some(stamp));
+                self.router.store().write_for_peer(partition, stamped, deadline, responder);
             }
             PeerRequest::Read { partition, key, consistency, confirmation } => {
                 let store = self.router.store();
@@ -408,6 +412,7 @@ fn rejection(error: RequestError) -> Rejection {
         | RequestError::Locked { .. }
         | RequestError::NoCut { .. }
         | RequestError::CutFailed { .. }
+        | RequestError::Stamp(_)
         | RequestError::RateLimited(_)
         | RequestError::QuotaExceeded(_)
         | RequestError::ContentTypeTooLong { .. } => Rejection::Malformed,

@@ -22,6 +22,7 @@ use kvcore::partition::transaction::CutId;
 use kvcore::partition::{Command, Record, RestoredRecord, WriteOutcome};
 use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
+use kvcore::stamp::{Stamp, TimelineTime};
 use kvcore::transaction::Transaction;
 use kvcore::transaction::driver::Allowance;
 use kvcore::{Level, Version};
@@ -84,6 +85,10 @@ impl KeyService for NodeService {
         self.node.router().clock_ms()
     }
 
+    fn timeline_time(&self) -> Option<TimelineTime> {
+        self.node.router().store().clock.timeline.read(crate::runtime::clock::now())
+    }
+
     fn locate(&self, key: &[u8]) -> Option<Located> {
         self.node.router().locate(key)
     }
@@ -91,6 +96,7 @@ impl KeyService for NodeService {
     fn write(
         &self,
         command: Command,
+        stamp: Option<Stamp>,
         options: RequestOptions,
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
@@ -101,20 +107,21 @@ impl KeyService for NodeService {
                 // Boxed to keep the future small.
                 Box::pin(router.check_quotas(&command, options)).await?;
             }
-            router.write(command, options).await
+            router.write_stamped(command, stamp, options).await
         })
     }
 
     fn write_beyond_quotas(
         &self,
         command: Command,
+        stamp: Option<Stamp>,
         options: RequestOptions,
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
         let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
             self.node.limiter().admit_command(&command)?;
-            router.write(command, options).await
+            router.write_stamped(command, stamp, options).await
         })
     }
 
@@ -421,12 +428,12 @@ impl AdminService for NodeService {
     fn restore(
         &self,
         above: Version,
-        records: Vec<RestoredRecord>,
+        (records, stamp): (Vec<RestoredRecord>, Option<Stamp>),
         deadline: Instant,
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<(), RequestError>> {
         let router = self.node.router().with_ticket(ticket);
-        Box::pin(async move { router.restore(above, records, deadline).await })
+        Box::pin(async move { router.restore(above, records, stamp, deadline).await })
     }
 
     fn stop_recording(&self, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>> {

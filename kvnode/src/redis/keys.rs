@@ -172,7 +172,7 @@ impl<'a> Keys<'a> {
 
     /// Executes a write, without checking the caller's access.
     pub async fn write(&self, command: Command) -> Result<WriteOutcome, Reply> {
-        let served = self.frontend.service().write(command, self.options, self.ticket).await;
+        let served = self.frontend.service().write(command, None, self.options, self.ticket).await;
         Ok(served.map_err(|error| request_error_reply(self.frontend, error))?.value)
     }
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::partition::{Command, WriteOutcome};
+use kvcore::stamp::Stamp;
 use kvcore::transaction::serve::rounds::WaitingRead;
 use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Rejection, Reply};
 use placement::{NodeId, PartitionId};
@@ -114,12 +115,23 @@ impl LocalStore {
     pub async fn write(
         &self,
         partition: PartitionId,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<WriteResponse, Rejection> {
+        self.write_stamped(partition, command, None, deadline).await
+    }
+
+    /// Like [`LocalStore::write`], but the command takes effect only while its stamp is valid.
+    pub async fn write_stamped(
+        &self,
+        partition: PartitionId,
         mut command: Command,
+        stamp: Option<Stamp>,
         deadline: Instant,
     ) -> Result<WriteResponse, Rejection> {
         command.limit_values(self.value_bytes_max);
         let (reply, receiver) = ReplyTo::task(self.admit(partition, &command, deadline).await?);
-        let reply = reply.with_deadline(lock_deadline(&command, deadline));
+        let reply = reply.with_deadline(lock_deadline(&command, deadline)).with_stamp(stamp);
         self.submit(partition, command, reply);
         match self.wait_for_reply(receiver, deadline).await? {
             (Reply::Written(outcome), timings) => WriteResponse::of(outcome, timings),
@@ -131,7 +143,7 @@ impl LocalStore {
     pub fn write_for_peer(
         &self,
         partition: PartitionId,
-        mut command: Command,
+        (mut command, stamp): (Command, Option<Stamp>),
         deadline: Instant,
         responder: Responder,
     ) {
@@ -140,24 +152,25 @@ impl LocalStore {
             let store = self.clone();
             tokio::spawn(stall::propagate(async move {
                 let admitted = store.admit(partition, &command, deadline).await;
-                store.write_admitted(partition, command, admitted, (responder, deadline));
+                store.write_admitted(partition, (command, stamp), admitted, (responder, deadline));
             }));
             return;
         };
-        self.write_admitted(partition, command, admitted, (responder, deadline));
+        self.write_admitted(partition, (command, stamp), admitted, (responder, deadline));
     }
 
     fn write_admitted(
         &self,
         partition: PartitionId,
-        command: Command,
+        (command, stamp): (Command, Option<Stamp>),
         admitted: Result<Option<Reservation>, Rejection>,
         (responder, deadline): (Responder, Instant),
     ) {
         match admitted {
             Ok(reservation) => {
                 let reply = ReplyTo::peer(responder, reservation)
-                    .with_deadline(lock_deadline(&command, deadline));
+                    .with_deadline(lock_deadline(&command, deadline))
+                    .with_stamp(stamp);
                 self.submit(partition, command, reply);
             }
             Err(rejection) => responder.reject(rejection),

@@ -20,6 +20,7 @@ use kvcore::partition::{
     ChangeCursor, ClockOffset, Command, PartitionState, Record, RestoredRecord,
 };
 use kvcore::routing::reads::Reader as _;
+use kvcore::stamp::Stamp;
 use kvcore::transaction::serve;
 use kvcore::{Generation, GroupId, LogIndex, Overload, Version};
 use placement::PartitionId;
@@ -243,6 +244,7 @@ impl Router {
         &self,
         above: Version,
         records: Vec<RestoredRecord>,
+        stamp: Option<Stamp>,
         deadline: Instant,
     ) -> Result<(), RequestError> {
         let view = self.view().ok_or(RequestError::NotInitialised)?;
@@ -261,7 +263,7 @@ impl Router {
                 for records in entries(records) {
                     let command = Command::Restore { above, records };
                     let group = GroupId::of_partition(partition);
-                    self.route(group, Write { partition, command }, options).await?;
+                    self.route(group, Write { partition, command, stamp }, options).await?;
                 }
                 Ok(())
             })

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use kvcore::partition::transaction::{Holder, Lock, TransactionId};
 use kvcore::partition::{Command, WriteOutcome};
+use kvcore::stamp::Stamp;
 use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, Cluster, DriverState};
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::{Observation, Runtime};
@@ -148,13 +149,17 @@ impl Cluster for Router {
         self.transaction_status(partition, false, (bytes, deadline)).await.map(drop)
     }
 
-    async fn send(
+    async fn send_stamped(
         &self,
         partition: PartitionId,
         command: Command,
+        stamp: Option<Stamp>,
         deadline: Instant,
     ) -> Result<WriteOutcome, RequestError> {
-        Ok(self.call_leader(partition, Write { partition, command }, deadline).await?.outcome)
+        Ok(self
+            .call_leader(partition, Write { partition, command, stamp }, deadline)
+            .await?
+            .outcome)
     }
 
     async fn read_snapshots(

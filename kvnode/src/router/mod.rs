@@ -52,6 +52,7 @@ use kvcore::read_gate::ReadTicket;
 use kvcore::routing::Ticket as _;
 use kvcore::routing::reads::{self, ReadResult};
 use kvcore::settings::ELECTION_TIMEOUT;
+use kvcore::stamp::Stamp;
 use kvcore::transaction::serve;
 use kvcore::{GroupId, LogIndex};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Placement};
@@ -198,11 +199,22 @@ impl Router {
         command: Command,
         options: RequestOptions,
     ) -> Result<Served<WriteOutcome>, RequestError> {
+        self.write_stamped(command, None, options).await
+    }
+
+    /// Like [`Router::write`], but the command takes effect only while its stamp is valid.
+    pub async fn write_stamped(
+        &self,
+        command: Command,
+        stamp: Option<Stamp>,
+        options: RequestOptions,
+    ) -> Result<Served<WriteOutcome>, RequestError> {
         let key = check_command(&command, self.store.value_bytes_max)?
             .ok_or(RequestError::KeyLength { bytes: 0 })?;
         let partition = self.partition_of(key)?;
         let group = GroupId::of_partition(partition);
-        let (written, node) = self.route(group, Write { partition, command }, options).await?;
+        let (written, node) =
+            self.route(group, Write { partition, command, stamp }, options).await?;
         let WriteResponse { outcome } = written;
         Ok(self.served(outcome, partition, node, None))
     }

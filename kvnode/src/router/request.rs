@@ -8,6 +8,7 @@ use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::partition::Command;
 use kvcore::read_gate::ReadTicket;
 use kvcore::routing::Policy;
+use kvcore::stamp::Stamp;
 use kvcore::{GroupId, Rejection, stall};
 use placement::{NodeId, PartitionId};
 
@@ -48,6 +49,7 @@ pub(super) trait Request: Clone + Send + Sync {
 pub(super) struct Write {
     pub partition: PartitionId,
     pub command: Command,
+    pub stamp: Option<Stamp>,
 }
 
 impl Request for Write {
@@ -66,12 +68,15 @@ impl Request for Write {
         store: &LocalStore,
         deadline: Instant,
     ) -> Result<WriteResponse, Rejection> {
-        store.write(self.partition, self.command, deadline).await
+        store.write_stamped(self.partition, self.command, self.stamp, deadline).await
     }
 
     fn to_peer(self) -> PeerRequest {
-        let Self { partition, command } = self;
-        PeerRequest::Write { partition, command }
+        let Self { partition, command, stamp } = self;
+        match stamp {
+            Some(stamp) => PeerRequest::StampedWrite { partition, command, stamp },
+            None => PeerRequest::Write { partition, command },
+        }
     }
 
     fn from_peer(response: PeerResponse) -> Result<WriteResponse, Rejection> {

@@ -90,6 +90,10 @@ impl Router {
             RouteError::Rejected(Rejection::Disputed { partition }) => {
                 RequestError::Disputed { partition }
             }
+            RouteError::Rejected(Rejection::Stamp(rejection)) => {
+                metrics::counter!("ringkv_stamp_rejections_total").increment(1);
+                RequestError::Stamp(rejection)
+            }
             RouteError::Rejected(Rejection::DiskFull) => RequestError::DiskFull,
             RouteError::Rejected(Rejection::ReadOnly { until_ms }) => {
                 RequestError::ReadOnly { until_ms }
@@ -107,7 +111,8 @@ impl Router {
     /// only the leader knows.
     fn out_of_limits<Q: Request>(&self, request: &Q) -> RequestError {
         let request = request.clone().to_peer();
-        if let PeerRequest::Write { command, .. } = &request
+        if let PeerRequest::Write { command, .. } | PeerRequest::StampedWrite { command, .. } =
+            &request
             && matches!(command, Command::Batch(_) | Command::Transaction(_))
             && !command.rewritten_keys().is_empty()
         {

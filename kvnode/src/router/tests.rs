@@ -256,6 +256,7 @@ fn idempotent(key: &Bytes) -> Command {
         window_ms: 1000,
         is_packed: false,
         hashes_long_key: false,
+        valid_until_ms: None,
     };
     let (key, condition) = (key.clone(), Condition::Always);
     Command::Write(Write {

@@ -2,6 +2,7 @@
 
 use kvcore::Overload;
 use kvcore::partition::Limits;
+use kvcore::stamp::StampRejection;
 use kvcore::transaction::StepError;
 use kvcore::transaction::driver::CallError;
 use placement::{Epoch, NodeId, PartitionId};
@@ -113,6 +114,9 @@ pub enum RequestError {
          operator chooses between them"
     )]
     Disputed { partition: PartitionId },
+    /// The write's stamp has expired, is in the future, or is from another timeline.
+    #[error("the write's stamp is not valid")]
+    Stamp(StampRejection),
     /// The local store could not be read.
     #[error("cannot read from the store: {reason}")]
     Storage { reason: String },
@@ -145,6 +149,7 @@ impl RequestError {
             | Self::QuotaExceeded(_)
             | Self::ContentTypeTooLong { .. }
             | Self::Disputed { .. }
+            | Self::Stamp(_)
             | Self::DiskFull
             | Self::ReadOnly { .. }
             | Self::Storage { .. }
@@ -204,6 +209,7 @@ impl CallError for RequestError {
             | Self::QuotaExceeded(_)
             | Self::ContentTypeTooLong { .. }
             | Self::Disputed { .. }
+            | Self::Stamp(_)
             | Self::DiskFull
             | Self::ReadOnly { .. }
             | Self::Storage { .. }

@@ -18,6 +18,7 @@ use kvcore::partition::{Command, Prefixes, RecordLocation, WriteOutcome};
 use kvcore::quorum::LeaderConfirmation;
 use kvcore::rebuild::{Discard, RowQuery, SourcePage};
 use kvcore::report::NodeReport;
+use kvcore::stamp::Stamp;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::serve::rounds::Confirmations;
 use kvcore::watch::events::{Confirmation, EventCursor, EventsFound, Retention};
@@ -210,6 +211,8 @@ pub enum PeerRequest {
     FindRecord { partition: PartitionId, location: RecordLocation },
     /// Return which leader each of the receiver's replicas follows. Since feature level 19.
     ConfirmLeaders { partitions: Vec<PartitionId> },
+    /// Like [`PeerRequest::Write`], but only while the stamp is valid. Since feature level 19.
+    StampedWrite { partition: PartitionId, command: Command, stamp: Stamp },
 }
 
 /// The response to a [`PeerRequest`].
@@ -345,7 +348,8 @@ impl PeerRequest {
     /// Returns whether the request must not be executed after a [stall](kvcore::stall).
     #[must_use]
     pub fn is_client_write(&self) -> bool {
-        matches!(self, Self::Write { command, .. } if kvcore::stall::is_client_write(command))
+        matches!(self, Self::Write { command, .. } | Self::StampedWrite { command, .. }
+            if kvcore::stall::is_client_write(command))
             || matches!(self, Self::Transact { .. } | Self::Cluster(_))
     }
 
@@ -355,7 +359,8 @@ impl PeerRequest {
         const OVERHEAD: usize = 64;
         OVERHEAD
             + match self {
-                Self::Write { partition: _, command } => command.size(),
+                Self::Write { partition: _, command }
+                | Self::StampedWrite { partition: _, command, stamp: _ } => command.size(),
                 Self::Read { partition: _, key, .. }
                 | Self::ReadExcerpt { partition: _, key, wanted: _ } => key.len(),
                 Self::Transact { transaction, .. } => transaction.size(),

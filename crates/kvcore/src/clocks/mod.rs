@@ -8,6 +8,7 @@
 
 mod own;
 mod peers;
+mod published;
 mod timeline;
 mod votes;
 
@@ -22,6 +23,7 @@ use self::own::OwnClock;
 pub use self::own::{ClockStep, StepOutcome};
 pub use self::peers::ClockSample;
 use self::peers::PeerClock;
+pub use self::published::{PublishedTimeline, TimelineTag, TimelineTime};
 pub(crate) use self::timeline::ClusterTime;
 use self::timeline::Timeline;
 pub use self::timeline::{TimeCheckpoint, TimelineId, TimelineSample};
@@ -54,6 +56,8 @@ pub struct ClusterClock {
     timeline_ahead_ms: AtomicI64,
     is_compared: AtomicBool,
     skew_ms: AtomicI64,
+    /// The time with which clients stamp their writes.
+    pub timeline: PublishedTimeline,
 }
 
 impl ClusterClock {
@@ -87,6 +91,7 @@ impl ClusterClock {
         let ahead_ms = clocks.wall_ms(now).wrapping_sub(now.as_nanos() / 1_000_000);
         self.ahead_ms.store(ahead_ms, Ordering::Relaxed);
         self.timeline_ahead_ms.store(clocks.offset_ms, Ordering::Relaxed);
+        self.timeline.publish(clocks.agreed_time(now), now);
         self.skew_ms.store(clocks.own_skew_ms(now), Ordering::Relaxed);
         self.is_compared.store(clocks.certainty > Certainty::OwnClock, Ordering::Release);
     }
@@ -388,6 +393,25 @@ impl Clocks {
     pub fn checkpoint(&self, now: Time) -> Option<TimeCheckpoint> {
         let ClusterTime { timeline, timeline_ms, wall_ms, .. } = self.cluster_time(None, now)?;
         Some(TimeCheckpoint { timeline, timeline_ms, wall_ms })
+    }
+
+    /// Returns the last time that the node's previous process stored.
+    pub fn previous_checkpoint(&self) -> Option<TimeCheckpoint> {
+        self.checkpoint
+    }
+
+    pub fn timeline_id(&self) -> Option<TimelineId> {
+        self.timeline.as_ref().map(Timeline::id)
+    }
+
+    /// Returns the time on the timeline, unless that is new and may still give way to a peer's.
+    fn agreed_time(&self, now: Time) -> Option<TimelineTime> {
+        let ClusterTime { timeline, timeline_ms, .. } = self.cluster_time(None, now)?;
+        let is_new = timeline_ms.abs_diff(timeline.started_ms) < millis(ROUND);
+        let mut live = self.peers.values().filter(|peer| peer.wall_ahead_ms(now).is_some());
+        let is_agreed = !is_new || live.all(|peer| peer.time_on(timeline, now).is_some());
+        is_agreed
+            .then(|| TimelineTime { timeline: TimelineTag::of(timeline), time_ms: timeline_ms })
     }
 
     fn own_skew_ms(&self, now: Time) -> i64 {

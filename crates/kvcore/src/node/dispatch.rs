@@ -27,10 +27,10 @@ impl<R> Parts<R> {
                     }
                 }
             }
-            Event::Write { partition, command, reply, wait_until } => {
+            Event::Write { partition, command, reply, wait_until, stamp } => {
                 self.shard.load.note_request();
                 let command = GroupCommand::Partition(command);
-                let waiter = Waiter::new(reply, wait_until, turn);
+                let waiter = Waiter { stamp, ..Waiter::new(reply, wait_until, turn) };
                 self.submit(GroupId::of_partition(partition), command, waiter, turn);
             }
             Event::Read { partition, reply } => {

@@ -313,11 +313,18 @@ impl Command {
         if let Self::Transaction(step) = self {
             return step.is_idempotent();
         }
-        let writes = self.writes();
-        let all_have_keys =
-            !writes.is_empty() && writes.iter().all(|write| write.idempotency_key.is_some());
-        all_have_keys
+        self.is_deduplicated()
             || matches!(self, Self::Restore { .. } | Self::SetReadOnly { .. } | Self::StopRecording)
+    }
+
+    /// Returns whether idempotency keys cover all the command's writes.
+    #[must_use]
+    pub fn is_deduplicated(&self) -> bool {
+        if let Self::Transaction(step) = self {
+            return matches!(step, TransactionCommand::Commit(it) if it.idempotency.is_some());
+        }
+        let writes = self.writes();
+        !writes.is_empty() && writes.iter().all(|write| write.idempotency_key.is_some())
     }
 
     /// Returns whether this is a client command that may change a key.
@@ -375,9 +382,22 @@ impl Command {
     /// Adds `by_ms` to the receive time of each idempotency key, to convert it from wall time to
     /// partition time.
     pub fn shift_received_time(&mut self, by_ms: i64) {
+        self.update_idempotency_keys(|key| {
+            key.received_ms = key.received_ms.saturating_add_signed(by_ms);
+        });
+    }
+
+    /// Sets [`IdempotencyKey::valid_until_ms`] in each idempotency key.
+    pub fn set_valid_until(&mut self, until_ms: u64) {
+        self.update_idempotency_keys(|key| key.valid_until_ms = Some(until_ms));
+    }
+
+    fn update_idempotency_keys(&mut self, update: impl FnMut(&mut IdempotencyKey)) {
         let writes = match self {
             Self::Write(write) => std::slice::from_mut(write),
-            Self::Transaction(step) => return step.shift_received_time(by_ms),
+            Self::Transaction(step) => {
+                return step.idempotency_key_mut().into_iter().for_each(update);
+            }
             Self::Batch(writes) | Self::Series(writes) => &mut writes[..],
             Self::Put { .. }
             | Self::Delete { .. }
@@ -393,10 +413,7 @@ impl Command {
             | Self::Restore { .. }
             | Self::SetReadOnly { .. } => return,
         };
-        for idempotency_key in writes.iter_mut().filter_map(|write| write.idempotency_key.as_mut())
-        {
-            idempotency_key.received_ms = idempotency_key.received_ms.saturating_add_signed(by_ms);
-        }
+        writes.iter_mut().filter_map(|write| write.idempotency_key.as_mut()).for_each(update);
     }
 
     /// Returns why the command needs disk space, or `None` if it is admitted even when the disks
@@ -462,6 +479,9 @@ impl Command {
         let has_two_spellings =
             |idempotency_key: &IdempotencyKey| idempotency_key.as_sent() != idempotency_key.text;
         match self {
+            _ if self.idempotency_keys().any(|key| key.valid_until_ms.is_some()) => {
+                Level::WRITE_STAMPS
+            }
             _ if self.writes().iter().any(Write::is_bounded) => Level::BOUNDED_COUNTERS,
             _ if self.idempotency_keys().any(|key| key.hashes_long_key) => {
                 Level::HASHED_IDEMPOTENCY_ROWS

@@ -81,7 +81,7 @@ pub(super) fn apply<R: Records>(
         return Ok(WriteOutcome::Completed { stored_result, is_replay: false });
     };
     let fingerprint = fingerprint(&writes);
-    let window_ms = idempotency_key.window_ms;
+    let until_ms = idempotency_key.record_until_ms(state.clock_ms);
     let is_packed = idempotency_key.is_packed;
     match look_up(state, records, &row, idempotency_key, fingerprint)? {
         Err(error) => Ok(WriteOutcome::Rejected(error)),
@@ -91,7 +91,7 @@ pub(super) fn apply<R: Records>(
         }
         Ok(None) => {
             let stored_result = execute(state, records, writes)?;
-            store(state, records, row, (fingerprint, window_ms, is_packed), &stored_result);
+            store(state, records, row, (fingerprint, until_ms, is_packed), &stored_result);
             Ok(WriteOutcome::Completed { stored_result, is_replay: false })
         }
     }
@@ -105,21 +105,47 @@ pub(super) fn look_up<R: Records>(
     idempotency_key: &IdempotencyKey,
     fingerprint: u64,
 ) -> Result<Result<Option<StoredResult>, IdempotencyError>, R::Error> {
-    if idempotency_key.received_ms.saturating_add(idempotency_key.window_ms) <= state.clock_ms {
+    let IdempotencyKey { received_ms, window_ms, valid_until_ms, .. } = *idempotency_key;
+    if valid_until_ms.is_none() && received_ms.saturating_add(window_ms) <= state.clock_ms {
         return Ok(Err(IdempotencyError::WindowExpired));
     }
     if let Some(record) = records.idempotency_record(row)? {
         if record.until_ms <= state.clock_ms {
             remove(state, records, row.clone(), &record);
         } else if record.fingerprint == fingerprint {
+            let record = extend(records, row, record, valid_until_ms.unwrap_or(0));
             return Ok(Ok(Some(record.into_replay())));
         } else {
             return Ok(Err(IdempotencyError::KeyReused));
         }
     }
+    if valid_until_ms.is_some_and(|until_ms| until_ms <= state.clock_ms) {
+        return Ok(Err(IdempotencyError::WindowExpired));
+    }
     let weight_max = if idempotency_key.is_packed { BATCHES_MAX } else { IDEMPOTENCY_RECORDS_MAX };
     let is_full = state.idempotency_records >= weight_max;
     Ok(if is_full { Err(IdempotencyError::Full) } else { Ok(None) })
+}
+
+/// Keeps a record until at least `until_ms`. A caller can repeat a write with a later stamp, whose other
+/// attempts may still be in flight after the replay.
+fn extend<R: Records>(
+    records: &mut R,
+    row: &Bytes,
+    record: IdempotencyRecord,
+    until_ms: u64,
+) -> IdempotencyRecord {
+    if until_ms <= record.until_ms {
+        return record;
+    }
+    let index_row =
+        |at_ms| Expiration { at_ms, target: ExpiryTarget::IdempotencyRecord(row.clone()) }.row();
+    records.delete_system(index_row(record.until_ms));
+    records.put_system(index_row(until_ms), Bytes::new());
+
+    let record = IdempotencyRecord { until_ms, ..record };
+    records.put_system(row.clone(), record.encode());
+    record
 }
 
 /// Stores an idempotency record and its expiry index row.
@@ -127,10 +153,9 @@ pub(super) fn store<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     row: Bytes,
-    (fingerprint, window_ms, is_packed): (u64, u64, bool),
+    (fingerprint, until_ms, is_packed): (u64, u64, bool),
     stored_result: &StoredResult,
 ) {
-    let until_ms = state.clock_ms.saturating_add(window_ms);
     let (stored_result, packed) = if is_packed && let StoredResult::Batch(results) = stored_result {
         let mut results = results.clone();
         let keeps_values = state.idempotency_records < VALUES_MAX;

@@ -140,6 +140,10 @@ pub struct IdempotencyKey {
     /// Whether a new record for a long key is stored under that key's hash.
     #[serde(with = "Since::<17>")]
     pub hashes_long_key: bool,
+    /// The partition's time at which the write's [stamp](crate::stamp) expires. The leader sets it, and
+    /// `received_ms` then has no meaning.
+    #[serde(with = "Since::<19>")]
+    pub valid_until_ms: Option<u64>,
 }
 
 /// The result of a [`Write`].
@@ -269,6 +273,12 @@ impl IdempotencyKey {
         // Nodes below feature level 4 would look the record up under another position.
         let position = if level >= Level::WRITE_SERIES { Self::WHOLE_BATCH } else { self.position };
         Self { position, is_packed: level >= Level::PACKED_RESULTS, ..self }
+    }
+
+    /// Returns when a record that is stored at `clock_ms` expires. It must outlast the write's stamp,
+    /// which may be slightly ahead of the partition's time.
+    pub(super) fn record_until_ms(&self, clock_ms: u64) -> u64 {
+        clock_ms.saturating_add(self.window_ms).max(self.valid_until_ms.unwrap_or(0))
     }
 
     /// Returns the key as the client sent it.

@@ -185,6 +185,7 @@ fn keyed(writes: Vec<Write>) -> Transaction {
         window_ms: 1000,
         is_packed: false,
         hashes_long_key: false,
+        valid_until_ms: None,
     };
     Transaction { writes, idempotency_key: Some(key) }
 }

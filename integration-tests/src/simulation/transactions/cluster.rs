@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{BoxFuture, join_all, try_join_all};
 use kvcore::partition::transaction::{Holder, Lock, TransactionCommand, TransactionId};
 use kvcore::partition::{Command, WriteOutcome};
+use kvcore::stamp::Stamp;
 use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, CallError, Cluster, DriverState};
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::{Observation, Runtime};
@@ -151,17 +152,20 @@ impl Cluster for Task {
         self.route(partition, Call::ReadIndex, deadline).await.map(drop)
     }
 
-    async fn send(
+    async fn send_stamped(
         &self,
         partition: PartitionId,
         command: Command,
+        stamp: Option<Stamp>,
         deadline: Instant,
     ) -> Result<WriteOutcome, Error> {
         if let (Some(request), Command::Transaction(step)) = (self.request, command.clone()) {
             let node = self.node;
             self.update(move |world| world.note_step(node, request, &step));
         }
-        match self.route(partition, Call::Write(command), deadline).await? {
+        let mut sender = self.clone();
+        sender.stamp = stamp;
+        match sender.route(partition, Call::Write(command), deadline).await? {
             Served::Write(outcome) => Ok(outcome),
             other => unreachable!("a write has returned {other:?}"),
         }

@@ -95,7 +95,8 @@ impl Task {
         };
         self.with(admit).await?;
         let wait_until = self.core_time() + cutoff(self.now(), deadline).duration_since(self.now());
-        let event = move |reply| Event::Write { partition, command, reply, wait_until };
+        let stamp = self.stamp;
+        let event = move |reply| Event::Write { partition, command, reply, wait_until, stamp };
         match self.submit(partition, event, deadline).await? {
             Reply::Written(outcome) => Ok(outcome),
             _ => Err(Rejection::OutcomeUnknown),

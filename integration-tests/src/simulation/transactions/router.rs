@@ -10,6 +10,7 @@ use kvcore::quorum::LeaderConfirmation;
 use kvcore::routing::{
     self, Attempt, AttemptResult, CallError, NotSent, Policy, RequestOptions, RouteError,
 };
+use kvcore::stamp::Stamp;
 use kvcore::transaction::StepError;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::timeout_at;
@@ -90,6 +91,7 @@ struct Envelope {
     call: Call,
     /// The sender, and its confirmation of the leader.
     confirmation: (NodeId, Option<LeaderConfirmation>),
+    stamp: Option<Stamp>,
     timeout: u64,
     response: Option<Oneshot<Result<Served, Rejection>>>,
     response_delay: u64,
@@ -151,6 +153,7 @@ impl Task {
             partition,
             call,
             confirmation: (self.node_id, self.confirmation(partition)),
+            stamp: self.stamp,
             timeout,
             response: Some(response.clone()),
             response_delay: 0,
@@ -249,10 +252,19 @@ impl World {
     }
 
     fn serve_call(&mut self, node: usize, envelope: Envelope, delay: u64) {
-        let Envelope { from, partition, call, confirmation, timeout, response, response_delay } =
-            envelope;
+        let Envelope {
+            from,
+            partition,
+            call,
+            confirmation,
+            stamp,
+            timeout,
+            response,
+            response_delay,
+        } = envelope;
         let latency = self.call_latency(node, from) + response_delay;
-        self.spawn(node, async move |task| {
+        self.spawn(node, async move |mut task| {
+            task.stamp = stamp;
             task.sleep(delay).await;
             let (sender, confirmation) = confirmation;
             let is_read = matches!(call, Call::Get(_) | Call::Snapshot(_) | Call::ReadIndex);

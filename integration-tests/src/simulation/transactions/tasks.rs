@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::LocalBoxFuture;
 use kvcore::cluster::ClusterState;
 use kvcore::read_gate::ReadGate;
+use kvcore::stamp::Stamp;
 use kvcore::transaction::driver::DriverState;
 use kvcore::{Faults, GroupId, Time};
 use parking_lot::Mutex;
@@ -74,6 +75,8 @@ pub(super) struct Task {
     pub node_id: NodeId,
     /// The client's request that the task works for.
     pub request: Option<usize>,
+    /// The stamp of the write that the task sends or serves.
+    pub stamp: Option<Stamp>,
     pub initial_state: Arc<ClusterState>,
     pub faults: Faults,
     pub driver: Arc<Mutex<DriverState>>,
@@ -120,6 +123,7 @@ impl World {
             node,
             node_id: self.nodes[node].id,
             request: None,
+            stamp: None,
             initial_state: Arc::clone(&self.initial_state),
             faults: self.setup.faults,
             driver: Arc::clone(&process.transactions.driver),

@@ -15,6 +15,7 @@ use kvcore::partition::{
 };
 use kvcore::routing::RequestOptions;
 use kvcore::routing::reads::read_as_follower;
+use kvcore::stamp::Stamp;
 use kvcore::transaction::cut::HOLD_TIMEOUT;
 use kvcore::transaction::driver::{self, Allowance, Cluster, cleanup};
 use kvcore::transaction::runtime::Runtime;
@@ -94,15 +95,20 @@ impl World {
                 continue;
             }
             let operation = self.draw_operation(node);
-            let is_retried =
-                matches!(operation, Operation::Transaction { has_idempotency_key: true, .. })
-                    && self.transactions.rng.chance(500);
+            let has_key =
+                matches!(operation, Operation::Transaction { has_idempotency_key: true, .. });
+            let is_retried = has_key && self.transactions.rng.chance(500);
+            let lifetime_ms =
+                if has_key { IDEMPOTENCY_WINDOW_MS } else { REQUEST_TIMEOUT / MILLIS };
             let request = self.oracle.transactions.add_request(operation);
-            self.send_request(node, request, delay, REQUEST_TIMEOUT);
+            // The other requests stand for those of Redis clients.
+            let stamp =
+                self.stamp(node, self.now, lifetime_ms).filter(|_| request.is_multiple_of(2));
+            self.send_stamped(node, (request, stamp), delay, REQUEST_TIMEOUT);
             if is_retried && let Some(node) = self.pick_coordinator() {
                 // The client has lost its connection. The first request may still be running.
                 let pause = self.transactions.rng.within(&(0..SECONDS));
-                self.send_request(node, request, delay + pause, REQUEST_TIMEOUT);
+                self.send_stamped(node, (request, stamp), delay + pause, REQUEST_TIMEOUT);
             }
         }
         let interval = self.transactions.rng.within(&self.setup.profile.burst_interval);
@@ -112,12 +118,23 @@ impl World {
     /// Sends a request that the oracle knows to a node, which receives it after `delay`. The
     /// outcome is checked, and stored in `Transactions::outcomes`.
     pub fn send_request(&mut self, node: usize, request: usize, delay: u64, timeout: u64) {
+        self.send_stamped(node, (request, None), delay, timeout);
+    }
+
+    /// Like [`World::send_request`]. The stamp applies only to an ordinary transaction.
+    pub fn send_stamped(
+        &mut self,
+        node: usize,
+        (request, stamp): (usize, Option<Stamp>),
+        delay: u64,
+        timeout: u64,
+    ) {
         let operation = self.oracle.transactions.note_sent(request, self.now + delay);
         self.spawn(node, async move |mut task| {
             task.request = Some(request);
             let task = Arc::new(task);
             task.sleep(delay).await;
-            let outcome = task.execute(request, operation, task.after(timeout)).await;
+            let outcome = task.execute((request, stamp), operation, task.after(timeout)).await;
             task.check(move |world| {
                 world.count_outcome(&outcome);
                 world.transactions.outcomes.insert(request, outcome.clone());
@@ -337,7 +354,7 @@ impl Task {
     /// Executes a request. A single-key request has the outcome of the equivalent transaction.
     async fn execute(
         self: &Arc<Self>,
-        request: usize,
+        (request, stamp): (usize, Option<Stamp>),
         operation: Operation,
         deadline: Instant,
     ) -> Outcome {
@@ -352,11 +369,13 @@ impl Task {
                     window_ms: IDEMPOTENCY_WINDOW_MS,
                     is_packed: false,
                     hashes_long_key: self.level() >= Level::HASHED_IDEMPOTENCY_ROWS,
+                    valid_until_ms: None,
                 };
                 let idempotency_key =
                     has_idempotency_key.then(|| idempotency_key.for_batch(self.level()));
                 let transaction = Transaction { writes, idempotency_key };
-                let outcome = driver::execute(self, transaction, None, &deadline.into()).await;
+                let allowance = Allowance { stamp, ..deadline.into() };
+                let outcome = driver::execute(self, transaction, None, &allowance).await;
                 return outcome.unwrap_or(Outcome::NotApplied(partition));
             }
             Operation::Reserved(writes) => {

@@ -33,6 +33,7 @@ use crate::http::kv::key_params::Binary;
 use crate::http::server::app::App;
 use crate::http::server::body::read;
 use crate::http::server::extract::{Deadline, Params};
+use crate::http::server::stamps::StampHeader;
 use crate::http::server::watchdog::OpenRequest;
 use crate::observability::journal::{Kind, Line};
 use crate::router::contents::{ContentsRequest, CutChoice};
@@ -180,6 +181,8 @@ pub async fn restore(
     let (head, mut body) = request.into_parts();
     let buffered = read(&app, &head, &mut body, RESTORE_BYTES_MAX).await.map_err(body_rejection)?;
 
+    let stamp = StampHeader::parse(&app, &head.headers)?.require(None)?;
+
     let bytes = buffered.bytes.len();
     let operations = (bytes / RECORD_BYTES_MIN).min(RESTORE_OPERATIONS_MAX);
     let cost = Cost::new(admission::Kind::Restore, operations, bytes);
@@ -199,7 +202,7 @@ pub async fn restore(
         );
     }
     let restored =
-        ticket.run(app.admin().restore(Version(above), records, deadline, &ticket)).await;
+        ticket.run(app.admin().restore(Version(above), (records, stamp), deadline, &ticket)).await;
     restored.map_err(|error| request_rejection(error, app.admin().view().as_deref()))?;
     Ok(StatusCode::NO_CONTENT)
 }

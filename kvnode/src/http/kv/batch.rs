@@ -9,11 +9,12 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::Response;
 use http::{Extensions, HeaderMap};
-use kvapi::ProblemCode;
-use kvapi::batch::{BATCH_PATH, BatchAnswer, BatchRequest};
+use kvapi::batch::{BATCH_PATH, BatchAnswer, BatchRequest, OpResult, is_for_now};
 use kvapi::operation::OperationsRequest;
 use kvapi::txn::TXN_PATH;
+use kvapi::{Outcome, Problem, ProblemCode, Retry};
 use kvcore::partition::{Action, Command, Write};
+use kvcore::stamp::Stamp;
 use placement::share_tag;
 
 use self::calls::Calls;
@@ -56,7 +57,7 @@ pub async fn batch(
     extensions: Extensions,
     operations: Operations<OperationsRequest>,
 ) -> Result<Response, ApiError> {
-    let Operations { request, idempotency_key, has_ttl_header, mut body, ticket, deadline } =
+    let Operations { request, idempotency_key, stamp, has_ttl_header, mut body, ticket, deadline } =
         operations;
     let writer = super::claims::require(&app, &headers, deadline).await?;
     let options = RequestOptions { direct: false, deadline };
@@ -67,14 +68,25 @@ pub async fn batch(
     let response_quota = &app.quotas_of(&extensions).responses;
     body.shrink_to(writes.iter().map(Write::size).sum());
     if request.atomic {
-        let executed =
-            execute_atomically(&app, writes, options, &ticket, response_quota.empty_permit());
+        let executed = execute_atomically(
+            &app,
+            (writes, stamp),
+            options,
+            &ticket,
+            response_quota.empty_permit(),
+        );
         return ticket.run(executed).await;
     }
     let reads = writes.iter().filter(|write| write.action == Action::Read).count();
     let memory = ResponseMemory::new(response_quota, app.limits(), reads, deadline);
-    let calls = Calls::new(&app, options, body, &memory, reads).for_writer(writer);
+    let calls = Calls::new(&app, options, body, &memory, reads).for_writer(writer, stamp);
+    let is_write: Vec<_> = writes.iter().map(|write| write.action != Action::Read).collect();
     let mut results = independent::execute(calls, writes, &ticket).await;
+
+    let write_results = results.iter().zip(is_write).filter(|(_, is_write)| *is_write);
+    if let Some(problem) = stamp_rejection(write_results.map(|(result, _)| result)) {
+        return Err(problem.clone().into());
+    }
 
     let share = memory.into_share().unwrap_or_else(|| response_quota.empty_permit());
     let epoch = app.service().epoch();
@@ -84,10 +96,25 @@ pub async fn batch(
     Ok(responses::document(&app, BatchAnswer { results }, share).await)
 }
 
+/// Returns the rejection of a batch's stamp, if none of its writes has a result that the client needs.
+/// The client can then treat the batch like a single write.
+fn stamp_rejection<'a>(writes: impl Iterator<Item = &'a OpResult>) -> Option<&'a Problem> {
+    let mut rejection: Option<&Problem> = None;
+    for result in writes {
+        let problem = result.problem.as_ref()?;
+        if problem.is_stamp_rejected() {
+            rejection = rejection.filter(|it| it.retry == Retry::ReadFirst).or(Some(problem));
+        } else if problem.outcome != Outcome::NotApplied || !is_for_now(problem.status) {
+            return None;
+        }
+    }
+    rejection
+}
+
 /// Executes an atomic batch: either all operations are applied or none.
 async fn execute_atomically(
     app: &App,
-    mut writes: Vec<Write>,
+    (mut writes, stamp): (Vec<Write>, Option<Stamp>),
     options: RequestOptions,
     ticket: &Ticket,
     share: Permit,
@@ -108,5 +135,5 @@ async fn execute_atomically(
     let atomic = Atomic::new(Kind::Batch, &writes, first.idempotency_key.is_some())?;
     let command = Command::Batch(writes);
     app.require_level(command.since(), "one of the operations")?;
-    atomic.respond(app, app.service().write(command, options, ticket).await, share).await
+    atomic.respond(app, app.service().write(command, stamp, options, ticket).await, share).await
 }

@@ -7,6 +7,7 @@ use http::HeaderMap;
 use kvapi::ProblemCode;
 use kvapi::claim::{Claim, KV_CLAIM};
 use kvcore::partition::{Command, WriteOutcome};
+use kvcore::stamp::Stamp;
 
 use crate::admission::Ticket;
 use crate::frontend::rejection::{ApiError, reject, request_rejection};
@@ -27,13 +28,13 @@ impl Writer {
     pub fn write<'a>(
         self,
         app: &'a App,
-        command: Command,
+        (command, stamp): (Command, Option<Stamp>),
         options: RequestOptions,
         ticket: &Ticket,
     ) -> BoxFuture<'a, Result<Served<WriteOutcome>, RequestError>> {
         match self {
-            Self::Client => app.service().write(command, options, ticket),
-            Self::ClaimHolder => app.service().write_beyond_quotas(command, options, ticket),
+            Self::Client => app.service().write(command, stamp, options, ticket),
+            Self::ClaimHolder => app.service().write_beyond_quotas(command, stamp, options, ticket),
         }
     }
 }

@@ -112,6 +112,12 @@ pub struct WriteHeaders {
     /// How long the idempotency key is retained, in seconds (default: 600).
     #[param(rename = "KV-Idempotency-Window", minimum = 1, maximum = 86400)]
     window: Option<u64>,
+    /// `TIMELINE.TIME_MS.LIFETIME_MS`: the time of the write's first attempt, computed from the
+    /// `KV-Timeline` header of an earlier response, and for how long the write may take effect. A later
+    /// attempt returns 409 with an `Idempotency-Key`, and 503 without. `unknown` returns 428, with
+    /// `KV-Timeline`.
+    #[param(rename = "KV-Stamp", pattern = r"^(unknown|[0-9a-fA-F]{8}\.[0-9]{1,19}\.[0-9]{1,9})$")]
+    stamp: Option<String>,
 }
 
 pub fn request_options(app: &App, head: &Parts) -> Result<RequestOptions, ApiError> {

@@ -17,7 +17,7 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use kvapi::headers::{KV_CONSISTENCY, KV_IDEMPOTENT_REPLAY, KV_STALENESS_MS, KV_TTL};
 use kvapi::schemas::VersionTags;
-use kvapi::{Consistency, KeyPath, Outcome, Precondition, Problem, ProblemCode, Retry};
+use kvapi::{Consistency, KeyPath, Precondition, Problem, ProblemCode};
 use kvcore::Version;
 use kvcore::partition::{
     Action, Command, Lifetime, SingleOutcome, Write, WriteOutcome, WriteResult,
@@ -32,6 +32,7 @@ use super::key_responses::{
     add_origin_headers, empty_response, metadata_response, problem_response, rejection_response,
     split_origin, value_response,
 };
+use super::operations::request_problem;
 use super::range::wanted_by;
 use super::writes::{
     TtlKeyword, idempotency_problem, increment, parse_idempotency_key, problem_of,
@@ -47,6 +48,7 @@ use crate::http::server::app::App;
 use crate::http::server::body::{BufferedBody, RequestBody, read, skip};
 use crate::http::server::extract::{NoParams, parameters};
 use crate::http::server::problem::{key_rejection, method_not_allowed};
+use crate::http::server::stamps::StampHeader;
 use crate::http::server::values::{decimal, etag};
 use crate::router::Served;
 use crate::rpc::error::RequestError;
@@ -393,15 +395,16 @@ async fn write(
     conditions: &WriteConditions,
 ) -> Result<Response, ApiError> {
     app.require_level(command.since(), "this write")?;
-    let is_idempotent =
-        matches!(&command, Command::Write(write) if write.idempotency_key.is_some());
+    let idempotency_key = command.writes().first().and_then(|it| it.idempotency_key.as_ref());
+    let is_idempotent = idempotency_key.is_some();
+    let stamp = StampHeader::parse(app, &head.headers)?.require(idempotency_key)?;
     let options = request_options(app, head)?;
     let writer = super::claims::require(app, &head.headers, options.deadline).await?;
 
     // A command has one condition, so an `If-Match` list may take several attempts.
     let served = loop {
         let retry_command = conditions.is_list().then(|| command.clone());
-        let served = writer.write(app, command, options, Ticket::NONE).await;
+        let served = writer.write(app, (command, stamp), options, Ticket::NONE).await;
 
         let current = served.as_ref().ok().and_then(|served| conflicting_version(&served.value));
         let retry = retry_command
@@ -412,7 +415,7 @@ async fn write(
             None => break served,
         }
     };
-    let served = served.map_err(|error| write_error(app, error, is_idempotent))?;
+    let served = served.map_err(|error| request_problem(app, error, is_idempotent))?;
 
     let (outcome, origin) = split_origin(served);
     let (result, is_replay) = match outcome.as_single() {
@@ -435,17 +438,6 @@ async fn write(
     }
     add_origin_headers(app, &mut response, &origin);
     Ok(response)
-}
-
-/// Converts the error of a write. With an idempotency key, an unknown outcome can be retried.
-fn write_error(app: &App, error: RequestError, is_idempotent: bool) -> ApiError {
-    match (error, is_idempotent) {
-        (RequestError::OutcomeUnknown, true) => {
-            let problem = to_api_error(app, RequestError::OutcomeUnknown).into_problem();
-            problem.with_outcome(Outcome::Unknown, Retry::SameIdempotencyKey).into()
-        }
-        (error, _) => to_api_error(app, error),
-    }
 }
 
 /// Builds the response to a write that succeeded.

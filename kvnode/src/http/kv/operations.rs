@@ -16,6 +16,7 @@ use kvcore::Version;
 use kvcore::partition::{
     Action, Condition, IdempotencyKey, Lifetime, Limits, Record, RecordHead, Write, WriteResult,
 };
+use kvcore::stamp::{Stamp, StampRejection};
 use serde::de::DeserializeOwned;
 
 use super::writes::{
@@ -27,6 +28,7 @@ use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::http::server::app::App;
 use crate::http::server::body::BufferedBody;
 use crate::http::server::extract::{Deadline, parse_offloaded, read_json};
+use crate::http::server::stamps::StampHeader;
 use crate::http::server::values::{decode_text_or_base64, text_or_base64};
 use crate::observability::clients::trace;
 use crate::rpc::error::RequestError;
@@ -60,6 +62,7 @@ impl OperationList for TransactionRequest {
 pub struct Operations<T> {
     pub(super) request: T,
     pub(super) idempotency_key: Option<IdempotencyKey>,
+    pub(super) stamp: Option<Stamp>,
     pub(super) has_ttl_header: bool,
     /// The body's share of the request buffer.
     pub(super) body: Permit,
@@ -82,6 +85,7 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
             return Err(reject(ProblemCode::MalformedCondition, detail));
         }
         let idempotency_key = parse_idempotency_key(app, headers)?;
+        let stamp = StampHeader::parse(app, headers)?;
         let has_ttl_header = headers.contains_key(KV_TTL);
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
         let received_at = Instant::now();
@@ -90,6 +94,7 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
         let buffered = read_json(request, app, BATCH_BYTES_MAX).await;
         trace::update(|trace| trace.received_at = Some(Instant::now()));
         let BufferedBody { bytes, share: body } = buffered?;
+        let stamp = stamp.require(idempotency_key.as_ref())?;
         // The request timeout starts after the body has been received.
         let deadline = deadline + received_at.elapsed();
 
@@ -110,7 +115,7 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
             ticket = app.admit(&caller, cost(actual), received_at, deadline).await?;
         }
 
-        Ok(Self { request, idempotency_key, has_ttl_header, body, ticket, deadline })
+        Ok(Self { request, idempotency_key, stamp, has_ttl_header, body, ticket, deadline })
     }
 }
 
@@ -253,6 +258,11 @@ fn parse_condition(
 /// idempotency key can be retried with the same key.
 pub(super) fn request_problem(app: &App, error: RequestError, is_idempotent: bool) -> Problem {
     let is_unknown = matches!(error, RequestError::OutcomeUnknown);
+    if let RequestError::Stamp(rejection) = error
+        && is_idempotent
+    {
+        return Problem::stamp_of_retry_expired(rejection == StampRejection::Renewable);
+    }
     let problem = request_rejection(error, app.service().view().as_deref()).into_problem();
     match is_unknown && is_idempotent {
         true => problem.with_outcome(Outcome::Unknown, Retry::SameIdempotencyKey),

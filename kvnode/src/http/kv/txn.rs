@@ -45,7 +45,7 @@ pub async fn txn(
     extensions: Extensions,
     operations: Operations<TransactionRequest>,
 ) -> Result<Response, ApiError> {
-    let Operations { request, idempotency_key, has_ttl_header, mut body, ticket, deadline } =
+    let Operations { request, idempotency_key, stamp, has_ttl_header, mut body, ticket, deadline } =
         operations;
     app.require_level(Level::TRANSACTIONS, "a transaction")?;
     super::claims::require(&app, &headers, deadline).await?;
@@ -67,7 +67,7 @@ pub async fn txn(
     body.shrink_to(writes.iter().map(Write::size).sum());
     let atomic = Atomic::new(Kind::Transaction, &writes, idempotency_key.is_some())?;
     let idempotency_key = idempotency_key.map(|key| batch_key(&app, key));
-    let allowance = Allowance { response: Some(reserved.clone()), ..deadline.into() };
+    let allowance = Allowance { response: Some(reserved.clone()), stamp, ..deadline.into() };
 
     let served = app.service().execute_transaction(
         Transaction { writes, idempotency_key },

@@ -65,6 +65,7 @@ pub fn parse_idempotency_key(
         window_ms: window_seconds * 1000,
         is_packed: false,
         hashes_long_key: level >= Level::HASHED_IDEMPOTENCY_ROWS,
+        valid_until_ms: None,
     };
 
     if !idempotency_key.is_valid() || idempotency_key.as_sent() != idempotency_key.text {

@@ -32,7 +32,7 @@ use super::overload::{Overloaded, RejectionPacer};
 use super::slow::{CancellableRead, RequestInfo};
 use super::stream_limits::StreamLimits;
 use super::values::decimal;
-use super::{basic_auth, caching, cors, cross_site, history, request_memory, routes};
+use super::{basic_auth, caching, cors, cross_site, history, request_memory, routes, stamps};
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::limits::HEADERS_MAX;
 use crate::frontend::quotas::{ConnectionQuotas, Divisors};
@@ -90,6 +90,7 @@ impl HttpServer {
         let started = Instant::now();
         let version = request.version();
         let is_read = request.method().is_safe();
+        let wants_time = stamps::wants_time(request.headers());
         let timeout = kvapi::headers::timeout(request.headers()).ok().flatten();
 
         let mut response = self.dispatch(request, connection, started).await;
@@ -99,6 +100,9 @@ impl HttpServer {
             Box::pin(self.delay_rejection(connection, version, started, timeout)).await;
         }
 
+        if wants_time {
+            stamps::add_time(&self.app, &mut response);
+        }
         if is_read {
             caching::forbid_by_default(&mut response);
         }

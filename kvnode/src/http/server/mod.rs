@@ -27,6 +27,7 @@ pub(crate) mod responses;
 mod routes;
 mod slow;
 mod slow_readers;
+pub(crate) mod stamps;
 mod stream_limits;
 pub(crate) mod values;
 pub(crate) mod watchdog;

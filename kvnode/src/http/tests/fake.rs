@@ -22,6 +22,7 @@ use kvcore::partition::transaction::CutId;
 use kvcore::partition::{Command, PartitionState, Record, RecordMap, RestoredRecord, WriteOutcome};
 use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
+use kvcore::stamp::{Stamp, TimelineTag, TimelineTime};
 use kvcore::transaction::Transaction;
 use kvcore::transaction::driver::Allowance;
 use kvcore::{Level, LogIndex, Overload, Version};
@@ -190,6 +191,7 @@ impl KeyService for FakeNode {
     fn write(
         &self,
         command: Command,
+        _: Option<Stamp>,
         options: RequestOptions,
         _: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
@@ -225,6 +227,7 @@ impl KeyService for FakeNode {
         writes[0].idempotency_key = idempotency_key;
         self.write(
             Command::Batch(writes),
+            allowance.stamp,
             RequestOptions { direct: false, deadline: allowance.deadline },
             Ticket::NONE,
         )
@@ -313,6 +316,10 @@ impl KeyService for FakeNode {
         _: Instant,
     ) -> BoxFuture<'_, Result<WatchHandle, WatchError>> {
         Box::pin(async { Err(WatchError::TooOld { now: "now".to_owned(), is_rolled_back: false }) })
+    }
+
+    fn timeline_time(&self) -> Option<TimelineTime> {
+        Some(TimelineTime { timeline: TimelineTag(1), time_ms: self.clock_ms() })
     }
 
     fn clock_ms(&self) -> u64 {
@@ -559,7 +566,7 @@ impl AdminService for FakeNode {
     fn restore(
         &self,
         above: Version,
-        records: Vec<RestoredRecord>,
+        (records, _): (Vec<RestoredRecord>, Option<Stamp>),
         _: Instant,
         _: &Ticket,
     ) -> BoxFuture<'_, Result<(), RequestError>> {

@@ -36,6 +36,10 @@ const COUNTERS: &[(&str, &str)] = &[
         "Writes rejected at a partition's limit of idempotency keys.",
     ),
     (
+        "ringkv_stamp_rejections_total",
+        "Writes rejected because their stamp had expired or did not match the cluster's time.",
+    ),
+    (
         "ringkv_misrouted_requests_total",
         "Client requests first sent to a node that was not the leader.",
     ),
@@ -184,6 +188,7 @@ const RARE: &[&str] = &[
     "ringkv_elections_total",
     "ringkv_leader_changes_total",
     "ringkv_idempotency_limit_rejections_total",
+    "ringkv_stamp_rejections_total",
     "ringkv_alarms_total",
     "ringkv_copy_damaged_chunks_total",
     "ringkv_peer_connections_refused_total",

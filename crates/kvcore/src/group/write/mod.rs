@@ -11,4 +11,5 @@ pub(super) mod expiry;
 pub(super) mod lock_queue;
 pub(super) mod proposals;
 pub(super) mod propose;
+mod stamps;
 pub(super) mod throttle;

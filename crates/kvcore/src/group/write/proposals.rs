@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::stamps;
 use crate::cluster::{ClusterCommand, ClusterOutcome};
 use crate::event::{CommitTimes, Effect, Reply};
 use crate::group::raft_group::RaftGroup;
@@ -11,6 +12,7 @@ use crate::ids::{GroupId, LogIndex, LogPosition, Term};
 use crate::partition::transaction::{Blocker, CutId, TransactionOutcome};
 use crate::partition::{Command, Verdict, WriteOutcome};
 use crate::rejection::Rejection;
+use crate::stamp::Stamp;
 use crate::time::Time;
 
 /// How many election timeouts an entry may wait for a majority before its clients get
@@ -33,6 +35,7 @@ pub(crate) struct Waiter<R> {
     pub last_reader: Option<u64>,
     /// Whether the command was applied without effect, because it was blocked.
     pub was_blocked: bool,
+    pub stamp: Option<Stamp>,
 }
 
 impl<R> Waiter<R> {
@@ -45,6 +48,7 @@ impl<R> Waiter<R> {
             delay_until: wait_until.min(halfway),
             last_reader: None,
             was_blocked: false,
+            stamp: None,
         }
     }
 
@@ -319,7 +323,10 @@ fn respond<R>(
                 Some((WriteOutcome::Disputed, partition)) => {
                     Reply::Rejected(Rejection::Disputed { partition })
                 }
-                Some((outcome, _)) => Reply::Written(outcome.clone()),
+                Some((outcome, _)) => match waiter.stamp.filter(|_| stamps::was_late(outcome)) {
+                    Some(stamp) => stamps::rejection(stamp, turn),
+                    None => Reply::Written(outcome.clone()),
+                },
                 None => Reply::Unknown,
             },
             Outcomes::Cluster(outcomes) => outcomes

@@ -6,7 +6,7 @@ use raft::eraftpb::Entry;
 
 use super::lock_queue::{LockQueue, Released};
 use super::proposals::{GroupCommand, Outcomes, Proposal, Proposals, Waiter};
-use super::throttle;
+use super::{stamps, throttle};
 use crate::cluster::ClusterCommand;
 use crate::codec;
 use crate::event::{Effect, Reply};
@@ -75,8 +75,11 @@ impl<R> Waiting<R> {
 
     /// Whether any of the commands needs the partition's clock.
     fn needs_time(&self, has_expiring_rows: bool) -> bool {
-        self.commands.iter().any(|(command, _)| match command {
-            GroupCommand::Partition(command) => command.needs_clock(has_expiring_rows),
+        self.commands.iter().any(|(command, waiter)| match command {
+            GroupCommand::Partition(command) => {
+                command.needs_clock(has_expiring_rows)
+                    || waiter.as_ref().is_some_and(|waiter| waiter.stamp.is_some())
+            }
             GroupCommand::Cluster(_) => false,
         })
     }
@@ -242,6 +245,11 @@ impl<R> Proposer<R> {
         if entry_time.is_none() && self.waiting.needs_time(has_expiring_rows) {
             // A node that has just started learns the time within two heartbeats.
             return;
+        }
+
+        if let Some(time) = entry_time {
+            let admit = |(command, waiter): &mut (_, _)| stamps::admit(command, waiter, time, turn);
+            self.waiting.commands.retain_mut(admit);
         }
 
         self.piggyback_truncation(raft, transfers, turn);

@@ -55,7 +55,10 @@ impl<R> Control<R> {
         let stretch = heartbeat_stretch(&view, turn);
         turn.flow.record_peer(from, heartbeat.load, turn.now + stretch);
         turn.flow.log_space.record_peer(from, heartbeat.log_pressure);
-        if turn.clocks.record_sample(from, &heartbeat.clock, turn.now) {
+        let timeline = turn.clocks.timeline_id();
+        let has_peer_started = turn.clocks.record_sample(from, &heartbeat.clock, turn.now);
+        // Stamped writes wait until the nodes know that they share a timeline.
+        if has_peer_started || turn.clocks.timeline_id() != timeline {
             self.next_heartbeat = turn.now;
         }
         if let Some(health) = &mut self.health {

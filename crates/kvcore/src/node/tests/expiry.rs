@@ -52,6 +52,7 @@ fn expired_keys_are_hidden_from_readers_and_then_removed_from_every_replica() {
             window_ms: 19_000,
             is_packed: false,
             hashes_long_key: false,
+            valid_until_ms: None,
         };
         let command = put(&number.to_string(), 20_000, Some(idempotency_key));
         last = trio.send(leader, |reply| Event::write(PARTITION, command, reply));
@@ -78,6 +79,7 @@ fn a_new_leader_removes_expired_keys_and_keeps_idempotency_records() {
         window_ms: 3000,
         is_packed: false,
         hashes_long_key: false,
+        valid_until_ms: None,
     };
     let expected = |is_replay| {
         let result = StoredResult::Single(WriteResult::Put(Version(1)));
@@ -258,6 +260,7 @@ fn after_most_clocks_were_ahead_writes_are_still_deduplicated() {
         window_ms: 3000,
         is_packed: false,
         hashes_long_key: false,
+        valid_until_ms: None,
     };
     for is_replay in [false, true] {
         let result = StoredResult::Single(WriteResult::Put(Version(3)));

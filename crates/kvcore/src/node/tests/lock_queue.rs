@@ -273,7 +273,8 @@ fn a_command_waits_until_its_deadline_or_the_leaders_limit_and_is_not_applied() 
     let less_than_a_tick = SECOND * 7 / 100;
     let wait_until = began + less_than_a_tick;
     let unlimited = cluster.send(command.clone());
-    let write = |reply| Event::Write { partition: PARTITION, command, reply, wait_until };
+    let write =
+        |reply| Event::Write { partition: PARTITION, command, reply, wait_until, stamp: None };
     let limited = cluster.trio.send(cluster.leader, write);
     for (request, limit) in [(limited, less_than_a_tick), (unlimited, LOCK_WAIT_MAX)] {
         assert_eq!(Some(cluster.wait_for(request)), LOCKED);

@@ -129,6 +129,7 @@ fn payload_with_lengths(name: usize, content_type: usize) -> EntryPayload {
         window_ms: 1000,
         is_packed: false,
         hashes_long_key: false,
+        valid_until_ms: None,
     };
     let content_type = Some("t".repeat(content_type));
     let (value, lifetime) = (Bytes::new(), Lifetime::Unlimited);

@@ -93,6 +93,7 @@ fn idempotency_key(name: &str, received_ms: u64) -> Option<IdempotencyKey> {
         window_ms: 1000,
         is_packed: false,
         hashes_long_key: false,
+        valid_until_ms: None,
     })
 }
 
@@ -643,4 +644,25 @@ fn a_bounded_increment_changes_nothing_unless_its_result_is_in_range() {
         partition.write("n", within(i64::MAX, Some(0), None)),
         WriteResult::Overflow(Version(1))
     );
+}
+
+#[test]
+fn a_record_outlasts_every_stamp_that_has_used_it() {
+    let attempt = |valid_until_ms| {
+        let key = idempotency_key("a", 0).unwrap();
+        let idempotency_key = Some(IdempotencyKey { valid_until_ms: Some(valid_until_ms), ..key });
+        Command::Write(Write { idempotency_key, ..write("n", increment(1)) })
+    };
+    let mut partition = Partition::default();
+
+    // Each stamp lasts longer than the record's window of a second.
+    partition.at(5000).apply(attempt(6500));
+    partition.at(6499).apply(attempt(7400));
+    partition.at(7399).sweep();
+    let replay = partition.apply(attempt(7400));
+    assert!(matches!(replay, WriteOutcome::Completed { is_replay: true, .. }), "{replay:?}");
+
+    let late = partition.at(7400).apply(attempt(7400));
+    assert_eq!(late, WriteOutcome::Rejected(IdempotencyError::WindowExpired));
+    assert_eq!(partition.value("n").as_deref(), Some("1"));
 }

@@ -321,11 +321,8 @@ impl TransactionCommand {
         }
     }
 
-    pub(in crate::partition) fn shift_received_time(&mut self, by_ms: i64) {
-        if let Self::Commit(commit) = self
-            && let Some(CommitIdempotency { key, .. }) = &mut commit.idempotency
-        {
-            key.received_ms = key.received_ms.saturating_add_signed(by_ms);
-        }
+    pub(in crate::partition) fn idempotency_key_mut(&mut self) -> Option<&mut IdempotencyKey> {
+        let Self::Commit(commit) = self else { return None };
+        commit.idempotency.as_mut().map(|request| &mut request.key)
     }
 }

@@ -136,7 +136,8 @@ fn execute_once<R: Records>(
         return Ok(outcome);
     };
 
-    let record = (request.fingerprint, request.key.window_ms, request.key.is_packed);
+    let until_ms = request.key.record_until_ms(state.clock_ms);
+    let record = (request.fingerprint, until_ms, request.key.is_packed);
     idempotency::store(state, records, row, record, &stored_result);
     Ok(outcome)
 }

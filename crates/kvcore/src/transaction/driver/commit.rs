@@ -22,6 +22,7 @@ use super::{
 use crate::level::Level;
 use crate::partition::transaction::{Priority, TransactionCommand, TransactionId, lock_hash};
 use crate::partition::{Command, Write, WriteOutcome};
+use crate::stamp::Stamp;
 use crate::transaction::recovery::LOCK_TTL;
 use crate::transaction::runtime::{Observation, cutoff, millis, timeout_at};
 use crate::transaction::{
@@ -119,6 +120,7 @@ async fn spawn<C: Cluster>(
             coordinator,
             client: Some(client),
             deadline: allowance.deadline,
+            stamp: allowance.stamp,
             bytes,
             step_timeout: owned.scaled(ATTEMPT_TIMEOUT),
             pending: FuturesUnordered::new(),
@@ -140,6 +142,7 @@ struct Run<'a, C: Cluster> {
     coordinator: Coordinator,
     client: Option<oneshot::Sender<Response<C>>>,
     deadline: Instant,
+    stamp: Option<Stamp>,
     bytes: usize,
     /// Timeout for a prepare or commit. It is short, because the transaction's other keys stay
     /// locked meanwhile, and doubles whenever a partition misses it.
@@ -344,10 +347,14 @@ impl<C: Cluster> Run<'_, C> {
             _ => (cleanup::deadline(cluster), false),
         };
 
+        // Only the commit makes the transaction take effect. Its resolves must apply however late they are.
+        let is_commit = matches!(command, Command::Transaction(TransactionCommand::Commit(_)));
+        let stamped = (command, self.stamp.filter(|_| is_commit));
+
         let request_deadline = self.deadline;
         self.pending.push(Box::pin(async move {
             let response =
-                send_until_admitted(cluster, step.partition, command, deadline, request_deadline)
+                send_until_admitted(cluster, step.partition, stamped, deadline, request_deadline)
                     .await;
 
             // The coordinator sends the step again immediately.
@@ -434,7 +441,7 @@ impl<C: Cluster> Run<'_, C> {
 async fn send_until_admitted<C: Cluster>(
     cluster: &C,
     partition: PartitionId,
-    command: Command,
+    (command, stamp): (Command, Option<Stamp>),
     mut step_deadline: Instant,
     request_deadline: Instant,
 ) -> Result<WriteOutcome, C::Error> {
@@ -443,7 +450,7 @@ async fn send_until_admitted<C: Cluster>(
 
     loop {
         let sent_at = cluster.now();
-        let response = cluster.send(partition, command.clone(), step_deadline).await;
+        let response = cluster.send_stamped(partition, command.clone(), stamp, step_deadline).await;
 
         let retry_at = cluster.now() + backoff;
         if retry_at >= repeat_until || !response.as_ref().is_err_and(CallError::is_overloaded) {

@@ -41,6 +41,7 @@ use crate::partition::transaction::{Holder, Lock, TransactionId};
 use crate::partition::{
     Action, Command, Condition, StoredResult, Write, WriteOutcome, WriteResult, packed,
 };
+use crate::stamp::Stamp;
 
 /// Initial timeout for one attempt of an idempotent call. Longer than the election timeout, so that
 /// a hung leader can be replaced meanwhile. Scaled with the election timeout.
@@ -101,6 +102,17 @@ pub trait Cluster: Runtime {
         &self,
         partition: PartitionId,
         command: Command,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<WriteOutcome, Self::Error>> + Send {
+        self.send_stamped(partition, command, None, deadline)
+    }
+
+    /// Like [`Cluster::send`], but the command takes effect only while its stamp is valid.
+    fn send_stamped(
+        &self,
+        partition: PartitionId,
+        command: Command,
+        stamp: Option<Stamp>,
         deadline: Instant,
     ) -> impl Future<Output = Result<WriteOutcome, Self::Error>> + Send;
 

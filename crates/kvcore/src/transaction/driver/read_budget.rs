@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 
 use super::{CallError, Cluster, admission_deadline};
 use crate::partition::Limits;
+use crate::stamp::Stamp;
 use crate::transaction::runtime::timeout_at;
 
 /// A transaction may read this much without a permit.
@@ -33,11 +34,13 @@ pub struct Allowance {
     pub is_pipeline: bool,
     /// The partition that should be the home.
     pub home: Option<placement::PartitionId>,
+    /// When the transaction may commit.
+    pub stamp: Option<Stamp>,
 }
 
 impl From<Instant> for Allowance {
     fn from(deadline: Instant) -> Self {
-        Self { deadline, response: None, is_pipeline: false, home: None }
+        Self { deadline, response: None, is_pipeline: false, home: None, stamp: None }
     }
 }
 

@@ -71,6 +71,7 @@ impl TransactionModel {
             window_ms: 2 * LATE_MS,
             is_packed: true,
             hashes_long_key: false,
+            valid_until_ms: None,
         });
         for (number, writes) in self.scenario.transactions.iter().cloned().enumerate() {
             let transaction = Transaction { writes, idempotency_key: idempotency_key.clone() };

@@ -48,6 +48,7 @@ fn a_write_whose_response_is_lost_stays_unknown_if_its_retries_are_rejected() ->
         window_ms: 60_000,
         is_packed: false,
         hashes_long_key: true,
+        valid_until_ms: None,
     });
     let write = Operation::Write(Write { idempotency_key, ..put(&key, "1") });
     let request = script.world().oracle.transactions.add_request(write);

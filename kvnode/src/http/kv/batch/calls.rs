@@ -8,6 +8,7 @@ use bytes::Bytes;
 use kvapi::Consistency;
 use kvapi::batch::{BATCH_BYTES_MAX, OpResult};
 use kvcore::partition::{Command, Limits, Record, WriteOutcome, WriteResult};
+use kvcore::stamp::Stamp;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
@@ -34,6 +35,7 @@ pub(super) struct Calls<'a> {
     pub app: &'a App,
     pub options: RequestOptions,
     writer: Writer,
+    stamp: Option<Stamp>,
     read_permits: ReadPermits,
     write_permits: Semaphore,
     /// The request buffer's share for the operations that have not finished.
@@ -54,6 +56,7 @@ impl<'a> Calls<'a> {
             app,
             options,
             writer: Writer::Client,
+            stamp: None,
             read_permits: ReadPermits::new(reads),
             write_permits: Semaphore::new(WRITE_BYTES_MAX),
             body: Mutex::new(body),
@@ -62,8 +65,8 @@ impl<'a> Calls<'a> {
         }
     }
 
-    pub fn for_writer(self, writer: Writer) -> Self {
-        Self { writer, ..self }
+    pub fn for_writer(self, writer: Writer, stamp: Option<Stamp>) -> Self {
+        Self { writer, stamp, ..self }
     }
 
     /// Executes a command, and returns the outcome of each of its writes.
@@ -90,7 +93,7 @@ impl<'a> Calls<'a> {
         let bytes = command.size().min(WRITE_BYTES_MAX);
         let permit = self.write_permits.acquire_many(bytes as u32).await;
 
-        let mut write = self.writer.write(self.app, command, self.options, ticket);
+        let mut write = self.writer.write(self.app, (command, self.stamp), self.options, ticket);
         if bytes >= WRITE_BYTES_MAX / Limits::BATCH_MAX {
             if let Ok(served) =
                 timeout_at(halfway_to(self.options.deadline).into(), &mut write).await

@@ -235,7 +235,8 @@ impl PartRun<'_> {
             let results = self.write_run(&run).await;
 
             let mut problems = results.iter().filter_map(|result| result.problem.as_ref());
-            if let Some(unresolved) = problems.find(|problem| is_for_now(problem.status)) {
+            let is_unresolved = |it: &&Problem| is_for_now(it.status) || it.is_stamp_rejected();
+            if let Some(unresolved) = problems.find(is_unresolved) {
                 // A write beyond a quota is not in flight, so it cannot overtake a read.
                 let may_run = |later: &Operation| {
                     unresolved.is_quota_exceeded() && later.write.action == Action::Read
@@ -340,6 +341,9 @@ fn result_of(outcome: WriteOutcome) -> OpResult {
 /// still take effect, now or when the batch is retried. Executing the later operation could reorder
 /// the two.
 fn skipped(earlier: &Problem) -> OpResult {
+    if earlier.is_stamp_rejected() {
+        return failure(earlier.clone());
+    }
     if earlier.is_quota_exceeded() {
         let detail =
             format!("not executed after an earlier operation on this key: {}", earlier.detail);

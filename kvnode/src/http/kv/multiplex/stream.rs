@@ -40,6 +40,7 @@ use crate::http::server::body::RequestBody;
 use crate::http::server::dispatch::{KeyResponse, finish};
 use crate::http::server::overload::Overloaded;
 use crate::http::server::responses::with_share;
+use crate::http::server::stamps;
 use crate::http::server::watchdog::OpenRequest;
 use crate::observability::metrics::Operation;
 use crate::runtime::memory::Permit;
@@ -304,7 +305,11 @@ impl Context {
             return Err(TooLarge(size));
         }
 
-        Ok(handled.finish(app, &head, self.origin.address))
+        let mut response = handled.finish(app, &head, self.origin.address);
+        if stamps::wants_time(&head.headers) {
+            stamps::add_time(app, &mut response);
+        }
+        Ok(response)
     }
 
     fn respond<R>(&self, buffers: &mut Buffers<R>, (id, response): Completed) {

@@ -53,7 +53,8 @@ fn a_step_without_the_time_to_wait_still_wounds() {
     let mut cluster = Cluster::new();
     cluster.submit(ranked(1, 20, &["n"]));
     let (command, wait_until) = (ranked(2, 10, &["n"]), cluster.trio.now);
-    let write = |reply| Event::Write { partition: PARTITION, command, reply, wait_until };
+    let write =
+        |reply| Event::Write { partition: PARTITION, command, reply, wait_until, stamp: None };
     let request = cluster.trio.send(cluster.leader, write);
     assert_eq!(Some(cluster.wait_for(request)), LOCKED);
     assert_eq!(cluster.trio.wounded, [id(1)]);

@@ -42,6 +42,7 @@ fn golden_command_bytes() {
         window_ms: 4,
         is_packed: false,
         hashes_long_key: false,
+        valid_until_ms: None,
     };
     let (scope, results) = ("s".into(), vec![(0, WriteResult::Checked)]);
     let commit = Commit {

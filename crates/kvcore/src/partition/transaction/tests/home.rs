@@ -29,6 +29,7 @@ fn keyed(fingerprint: u64, commit: Commit) -> Commit {
         window_ms: WINDOW_MS,
         is_packed: false,
         hashes_long_key: false,
+        valid_until_ms: None,
     };
     let (scope, results) = ("tag".into(), vec![(0, PARTICIPANT_RESULT)]);
     Commit { idempotency: Some(CommitIdempotency { key, scope, fingerprint, results }), ..commit }

@@ -113,6 +113,7 @@ fn a_blocked_write_does_not_use_up_its_idempotency_key() {
         window_ms: 1000,
         is_packed: false,
         hashes_long_key: false,
+        valid_until_ms: None,
     };
     let write = Write { idempotency_key: Some(key), ..increment("n") };
     let ticket = partition.lock(1, vec![increment("n")]);

@@ -14,6 +14,7 @@ fn key(text: &str) -> IdempotencyKey {
         window_ms: 100,
         is_packed: false,
         hashes_long_key: false,
+        valid_until_ms: None,
     }
 }
 
