@@ -36,7 +36,7 @@ def stub_node(respond: Callable[[Request], Answer]) -> Iterator[str]:
             if self.command != "HEAD":
                 self.wfile.write(answer.body)
 
-        do_GET = do_HEAD = do_POST = do_PUT = serve  # noqa: N815
+        do_DELETE = do_GET = do_HEAD = do_POST = do_PUT = serve  # noqa: N815
 
     with Server(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()

@@ -71,6 +71,7 @@ def test_the_error_has_the_key_for_a_retry_after_lost_responses(
 ) -> None:
     counter = f"lost/{key}"
     with Proxy(cluster.endpoints[0]) as proxy, Client(proxy.endpoint, timeout=1) as unlucky:
+        unlucky.delete(counter, timeout=20)
         proxy.drops_responses = True
         with pytest.raises(OutcomeUnknownError, match="idempotency_key=") as single:
             unlucky.incr(counter, idempotency_key=key)

@@ -39,7 +39,7 @@ class OutcomeUnknownError(RingkvError):
     """The write may have been applied, or may still be applied shortly.
 
     The client retried until `timeout` expired. Repeat the call with `idempotency_key`, or read the key before you
-    write it again.
+    write it again. If `code` is `"stamp-rejected"`, it is too late for a retry, and you must read the key.
     """
 
     def __init__(
@@ -48,6 +48,8 @@ class OutcomeUnknownError(RingkvError):
         super().__init__(message, code=code)
         self.idempotency_key = idempotency_key
         """The write's idempotency key. If the client generated it, it expires 60 seconds after the first attempt.
+
+        A later retry with a generated key is not applied.
 
         It is `None` for `update`, `transact` and locks, which take no idempotency key.
         """

@@ -10,13 +10,13 @@ from ..batch import Delete, Get, Operation, Result
 from ..conditions import ABSENT
 from ..errors import BatchError, OutcomeUnknownError, RingkvError
 from .bulk import paced
-from .call import PAUSE_SECONDS_MAX, Attempts, call, refusal
+from .call import PAUSE_SECONDS_MAX, Attempts, call, refusal, renew_stamp
 from .effects import Sleep, Steps
 from .idempotency import Idempotency
 from .nodes import Nodes
 from .requests import document_of, value_in_document
 from .retries import jittered
-from .wire import Problem, Request
+from .wire import STAMP_REJECTED, Answer, Problem, Request
 
 
 def batch(
@@ -77,9 +77,12 @@ def execute_batch(
         if answer.status == 404:
             raise refusal(Problem.of(json.loads(answer.body)))
         was_answered, told = True, json.loads(answer.body)["results"]
+        current = {place: read_result(operations[place], told[place]) for place in open_ones}
+        if idempotency:
+            update_stamp(nodes, idempotency, answer, current)
         for place, attempts in list(open_ones.items()):
             attempts.may_have_taken_effect |= answer.after_silence and attempts.is_write
-            result = read_result(operations[place], told[place])
+            result = current[place]
             if isinstance(result, Result):
                 results[place] = result
             else:
@@ -104,6 +107,21 @@ def execute_batch(
             )
             raise BatchError(message, ordered)
     return all_results(ordered)
+
+
+def update_stamp(
+    nodes: Nodes, idempotency: Idempotency, answer: Answer, results: dict[int, Result | Problem]
+) -> None:
+    """Records whether a batch has had any effect, and renews a stamp that some partitions have rejected."""
+    problems = {place: it for place, it in results.items() if isinstance(it, Problem)}
+    unexecuted = [it for it in problems.values() if it.outcome == "not_applied" and it.is_open]
+    idempotency.may_have_taken_effect |= len(unexecuted) < len(results)
+
+    rejected = {place: it for place, it in problems.items() if it.code == STAMP_REJECTED}
+    if any(problem.is_too_late for problem in rejected.values()):
+        return
+    for place, problem in rejected.items():
+        results[place] = renew_stamp(nodes, idempotency, answer, problem)
 
 
 def read_result(operation: Operation, told: dict[str, Any]) -> Result | Problem:

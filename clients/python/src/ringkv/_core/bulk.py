@@ -53,6 +53,8 @@ def paced(
         results = yield from execute(operations, ticket.ends_at - nodes.clock())
     except RingkvError as error:
         ticket.outcome = outcome_of(error)
+        # A generated key exists only now.
+        ticket.idempotency_key = idempotency.key if idempotency else None
         raise
     ticket.outcome = Outcome.EXECUTED
     return results

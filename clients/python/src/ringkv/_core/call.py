@@ -2,6 +2,8 @@
 
 - Every request may be sent again: reads change nothing, and a write carries an `Idempotency-Key`, under which the
   cluster executes it once and repeats the first answer.
+- A write also carries the time of its first attempt, so an abandoned attempt cannot take effect after the cluster has
+  forgotten the key.
 - So a request goes from node to node until something definite is known, or the time is over.
 - A write is reported as unavailable only if no node can have executed it; otherwise its outcome is unknown.
 """
@@ -22,11 +24,11 @@ from ..errors import (
     UnavailableError,
 )
 from .effects import Queued, Send, Sleep, Steps
-from .idempotency import Idempotency
+from .idempotency import UNKNOWN_STAMP, Idempotency
 from .nodes import Node, Nodes
 from .overload import QUEUE_SHARE, TIMEOUTS_FOR_OVERLOAD, Extension, extended_seconds
 from .retries import Backoff
-from .wire import Answer, Failure, Problem, Request
+from .wire import STAMP_REJECTED, Answer, Failure, Problem, Request
 
 # The silence after which another node is tried, and the extra time for each byte that is sent.
 ATTEMPT_SECONDS = 1.5
@@ -85,7 +87,7 @@ def unknown(problem: Problem, idempotency: Idempotency) -> OutcomeUnknownError:
     """The error for a write that may have taken effect."""
     advice = WRITE_ADVICE
     key = idempotency.key if idempotency.is_public else None
-    if key:
+    if key and not problem.is_too_late:
         advice += f", or retry with idempotency_key={key!r}"
         advice += f" within {idempotency.window} s of the first attempt"
     return OutcomeUnknownError(
@@ -128,6 +130,7 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
         silence = max(silence, timeout / 2)
     tried: set[str] = set()
     retries: Retries | None = None
+    idempotency, was_renewed = request.idempotency, False
     while True:
         node, left = nodes.choose(tried, now), max(ends_at - now, 0.001)
         # The last attempt gets all that is left.
@@ -139,7 +142,11 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
         if now < nodes.overloaded_until and extended_seconds(left) > seconds:
             announced = extended_seconds(left)
             extension = Extension(nodes, node, now + announced)
-        attempt = bound(request, announced, timeout)
+        if idempotency:
+            idempotency.begin_attempt(nodes.timeline.reading(now), now, timeout)
+        # A read fetches the time if necessary, which saves the next write a round trip.
+        asks_time = request.method == "GET" and nodes.timeline.reading(now) is None
+        attempt = bound(request, announced, asks_time=asks_time)
         send = Send(node.address, attempt, seconds, now, now + left, send_by, extension)
         reply: Answer | Failure | Queued = yield send
         if isinstance(reply, Queued):
@@ -156,6 +163,10 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
         if isinstance(reply, Answer):
             node.unanswered_since, node.was_silent = math.inf, False
         problem = Problem.in_reply(reply)
+        if idempotency:
+            problem = end_attempt(nodes, idempotency, reply, problem)
+        elif asks_time and isinstance(reply, Answer):
+            nodes.timeline.record(reply.headers.get("kv-timeline"), nodes.clock())
         if problem is None:
             assert isinstance(reply, Answer), "silence is a problem"
             node.has_failed, reply.queued_seconds = False, queued_seconds
@@ -165,6 +176,11 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
                 nodes.note_overload()
             reply.after_silence = retries is not None and retries.attempts.may_have_taken_effect
             return reply
+        if idempotency and problem.code == STAMP_REJECTED and problem.is_open and not was_renewed:
+            # This is the usual start of a client's first write, so it neither backs off nor counts as a retry.
+            now, was_renewed = nodes.clock(), True
+            if idempotency.has_stamp and now < last_send_time(ends_at, timeout):
+                continue
         retries = retries or Retries(nodes, request, last_send_time(ends_at, timeout))
         if problem.code == "overloaded" and announced < extended_seconds(ends_at - nodes.clock()):
             # The node has rejected only the short timeout, and a pause would shorten the next timeout too.
@@ -179,6 +195,35 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
         ):
             # Every node has failed, so the link may be too slow for a handshake in this time.
             silence *= 2
+
+
+def end_attempt(
+    nodes: Nodes, idempotency: Idempotency, reply: Answer | Failure, problem: Problem | None
+) -> Problem | None:
+    """Records how an attempt of a write has ended, and returns its problem."""
+    if isinstance(reply, Answer) and problem and problem.code == STAMP_REJECTED:
+        idempotency.end_attempt(may_have_taken_effect=False)
+        return renew_stamp(nodes, idempotency, reply, problem)
+
+    idempotency.end_attempt(problem is not None and problem.outcome == "unknown")
+    if isinstance(reply, Answer):
+        nodes.timeline.record(reply.headers.get("kv-timeline"), nodes.clock())
+    return problem
+
+
+def renew_stamp(
+    nodes: Nodes, idempotency: Idempotency, answer: Answer, problem: Problem
+) -> Problem:
+    """Replaces a rejected stamp if that is safe. The problem that it returns is then open."""
+    now, time = nodes.clock(), answer.headers.get("kv-timeline")
+    if time or idempotency.has_stamp:
+        nodes.timeline.replace(time, now)
+    if problem.is_too_late and idempotency.may_have_taken_effect:
+        return problem
+
+    idempotency.renew(nodes.timeline.reading(now))
+    detail = "the nodes have not agreed on the cluster's time yet"
+    return replace(problem, detail=detail, outcome="not_applied", retry="safe", retry_after=0.0)
 
 
 class Retries:
@@ -206,6 +251,7 @@ class Retries:
         is_alike = problem.code in ALIKE_ELSEWHERE
         if not is_alike:
             self.tried.add(node.address)
+        if not is_alike and problem.code != STAMP_REJECTED:
             nodes.leave(node, problem.detail, is_silent=isinstance(reply, Failure))
         if is_alike or len(self.tried) == len(nodes):
             wait = max(problem.retry_after, self._backoff.next_delay())
@@ -232,11 +278,13 @@ def node_timeout(seconds: float) -> str:
     return str(max(1, int((seconds - min(RESPONSE_SECONDS, seconds / 10)) * 1000)))
 
 
-def bound(request: Request, seconds: float, timeout: float) -> Request:
+def bound(request: Request, seconds: float, *, asks_time: bool = False) -> Request:
     """Says how long the client waits, so that the node can tell in time what is wrong, and how long it may repeat."""
     headers = {**request.headers, "KV-Timeout-Ms": node_timeout(seconds)}
     if request.idempotency:
-        headers |= request.idempotency.headers(timeout)
+        headers |= request.idempotency.headers()
+    elif asks_time:
+        headers["KV-Stamp"] = UNKNOWN_STAMP
     return Request(
         request.method, request.target, headers, request.body, request.idempotency, request.is_wide
     )

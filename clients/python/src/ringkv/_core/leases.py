@@ -158,7 +158,7 @@ class Lease:
         query = f"key_b64={to_base64(as_bytes(self.key))}&waited_ms={waited_ms}&wait_ms={wait_ms}"
 
         seconds = min(ATTEMPT_SECONDS, self.timeout)
-        request = bound(Request("GET", f"/v1/watch/lock?{query}"), seconds, seconds)
+        request = bound(Request("GET", f"/v1/watch/lock?{query}"), seconds)
         node = self.nodes.choose(set(), now)
         send = Send(node.address, request, seconds, now, now + seconds)
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from .contention import Contention
 from .retries import RANDOM, RetryBudget, jittered
+from .timeline import Timeline
 
 logger = logging.getLogger("ringkv")
 logger.addHandler(logging.NullHandler())
@@ -99,6 +100,7 @@ class Nodes:
         self.by_address = {address: Node(address) for address in addresses}
         self.retries = RetryBudget()
         self.locks = Contention()
+        self.timeline = Timeline()
         self.overloaded_until = -math.inf
         self._start_probe = start_probe
         self._start_readiness_check = start_readiness_check

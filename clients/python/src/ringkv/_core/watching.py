@@ -155,7 +155,7 @@ class Watcher:
         headers = {"KV-Partial-Resume": "true", PROGRESS_INTERVAL: "1000"}
         request = Request("POST", f"/v1/watch?{query}", headers=headers, body=as_bytes(token))
         seconds = max(ATTEMPT_SECONDS, self.timeout / 2)
-        request = bound(self._pinned(request), seconds, self.timeout)
+        request = bound(self._pinned(request), seconds)
         self._stream_clock = (0, self.nodes.clock())
         reply: Stream | Answer | Failure = yield Listen(node, request, seconds, silence_max)
         if isinstance(reply, Failure):

@@ -19,6 +19,8 @@ PATH_KEY_MAX = 4096
 FRAGILE = re.compile(rb"(^|/)\.\.?(/|$)|\x00")
 # Most keys need none of these checks.
 PLAIN = re.compile(rb"[\w/:-]{1,1024}")
+# The API has only a `type` for this problem.
+STAMP_REJECTED = "stamp-rejected"
 # A response to `HEAD` has no problem document, so its status has to stand for the code.
 CODES_BY_STATUS = {
     400: "malformed-request",
@@ -101,9 +103,10 @@ class Problem:
     def of(cls, document: Mapping[str, Any], retry_after: float = 0.0) -> Problem:
         """Reads a problem document."""
         etag = document.get("etag")
+        is_stamp_rejected = document.get("type") == f"urn:ringkv:problem:{STAMP_REJECTED}"
         return cls(
             status=document["status"],
-            code=document["code"],
+            code=STAMP_REJECTED if is_stamp_rejected else document["code"],
             detail=document.get("detail") or document.get("title", ""),
             outcome=document.get("outcome", "unknown"),
             retry=document.get("retry", "no"),
@@ -135,8 +138,15 @@ class Problem:
         return None if problem.code == "not-found" else problem
 
     @property
+    def is_too_late(self) -> bool:
+        """Whether the cluster can no longer tell what has become of the write's earlier attempts."""
+        return self.code == STAMP_REJECTED and self.retry == "read_first"
+
+    @property
     def is_open(self) -> bool:
         """Whether sending the same request again can help."""
+        if self.is_too_late:
+            return False
         # A full disk is not emptied within the time of a call.
         is_refused_for_now = self.retry == "safe" and self.code != "disk-full"
         return self.outcome == "unknown" or is_refused_for_now
