@@ -14,6 +14,8 @@
 //!   the deadline.
 //! - Any other write is not retried after a broken connection, a timeout or an unknown outcome. It
 //!   returns [`ClientError::Unknown`] immediately.
+//! - Every write carries the time of its first attempt. An abandoned attempt cannot take effect after
+//!   the window of its idempotency key or, without a key, after the deadline.
 //!
 //! Concurrent single-key calls to a node share one connection: see [`Client::with_multiplexing`].
 //!
@@ -47,6 +49,7 @@ mod pool;
 mod range;
 mod scan;
 mod security;
+mod stamps;
 mod timeouts;
 mod transaction;
 mod update;
@@ -272,6 +275,7 @@ struct Shared {
     /// Whether the cluster supports idempotency keys. Cleared when a node rejects the header as not
     /// implemented.
     supports_idempotency_keys: AtomicBool,
+    timeline: stamps::Timeline,
     pacer: pacer::Pacer,
     near: Option<NearCache>,
 }
@@ -306,6 +310,7 @@ impl Client {
             routes: RwLock::default(),
             refreshing: AtomicBool::new(false),
             supports_idempotency_keys: AtomicBool::new(true),
+            timeline: stamps::Timeline::default(),
             pacer: pacer::Pacer::default(),
         };
         Self {

@@ -1,6 +1,7 @@
 //! A write with an idempotency key is applied once, however often it is sent.
 
 mod client;
+mod stamps;
 
 use anyhow::ensure;
 use integration_tests::counter::{CounterOptions, run};

@@ -1,6 +1,7 @@
 //! `kvctl txn`: executes the operations in a file as one transaction.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use kvapi::batch::is_for_now;
 use kvapi::{IdempotencyKey, Outcome};
@@ -9,6 +10,9 @@ use super::batch::{Operations, Printer};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output;
+
+/// The window of a generated idempotency key, the same as that of a given key.
+const WINDOW: Duration = Duration::from_secs(600);
 
 /// Arguments of `txn`.
 #[derive(Debug, clap::Args)]
@@ -23,15 +27,23 @@ pub struct Args {
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
-    let key = args.idempotency_key.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
-    let client = globals.client().with_idempotency_key(IdempotencyKey::new(key.as_str())?);
+    let given_key = args.idempotency_key.map(IdempotencyKey::new).transpose()?;
     let ops = Operations::check(&args.file, true)?.next_batch()?;
     let is_read_only = ops.iter().all(|op| !op.base.op.is_write());
 
-    let results = match client.execute_txn(ops).await {
+    let client = globals.client();
+    let key = match given_key {
+        Some(key) => key,
+        None => client.generate_idempotency_key(WINDOW).await?,
+    };
+
+    let results = match client.with_idempotency_key(key.clone()).execute_txn(ops).await {
         Ok(response) => response.results,
         Err(error) if error.outcome() == Outcome::Unknown => {
-            let hint = format!("within ten minutes, run it again with the idempotency key {key}");
+            let hint = format!(
+                "within ten minutes of the first run, run it again with the idempotency key {}",
+                key.as_str()
+            );
             return Err(Failure::from(error).with_hint(hint));
         }
         Err(error) => return Err(error.into()),

@@ -20,6 +20,7 @@ use super::choice::Choice;
 use super::exchange::{Exchange, exchange_in_turn};
 use super::health::{NodeHealth, URGENT_PROBE_PAUSE};
 use super::multiplexer::exchange_multiplexed;
+use super::stamps::WriteIdentity;
 use super::timeouts::Timeouts;
 use super::{Client, ClientError, RouteTable};
 use crate::claim::KV_CLAIM;
@@ -78,8 +79,25 @@ pub(super) struct Call {
 pub(super) struct EarlierUnknown;
 
 impl Client {
+    /// Sends a call that writes no keys.
+    pub(super) fn call(
+        &self,
+        call: &Call,
+    ) -> impl Future<Output = Result<Response<Bytes>, ClientError>> {
+        self.call_as(call, None)
+    }
+
+    /// Sends a write without an idempotency key, which expires at its deadline.
+    pub(super) async fn call_stamped(&self, call: &Call) -> Result<Response<Bytes>, ClientError> {
+        self.call_as(call, Some(&WriteIdentity::new(None, self.deadline))).await
+    }
+
     /// Sends a call and retries it until it succeeds, fails permanently, or reaches its deadline.
-    pub(super) async fn call(&self, call: &Call) -> Result<Response<Bytes>, ClientError> {
+    pub(super) async fn call_as(
+        &self,
+        call: &Call,
+        write: Option<&WriteIdentity>,
+    ) -> Result<Response<Bytes>, ClientError> {
         let mut state = self.begin_call(call);
 
         loop {
@@ -107,13 +125,16 @@ impl Client {
                 continue;
             }
 
-            let exchange = self.attempt(call, &choice, routes.as_deref(), &timeouts).await;
+            let exchange = self.attempt((call, write), &choice, routes.as_deref(), &timeouts).await;
             state.is_misconfigured &=
                 matches!(&exchange, Exchange::NotSent(error) if error.is_misconfigured);
 
             let wait = match exchange {
                 Exchange::Responded(response) => {
                     self.check_epoch(&response, node);
+                    if write.is_some() {
+                        self.shared.timeline.record(response.headers());
+                    }
                     match classify(call, node, response) {
                         Verdict::Done(mut response) => {
                             if state.is_unknown {
@@ -124,6 +145,9 @@ impl Client {
                             return Ok(response);
                         }
                         Verdict::Failed(error) => return Err(state.permanent_error(error)),
+                        Verdict::StampRejected(problem, headers) => {
+                            self.renew_stamp(write, node, (problem, &headers), &mut state)?
+                        }
                         Verdict::Retry(problem, action) => {
                             state.is_unknown |= call.effect == Effect::IdempotentWrite
                                 && problem.outcome == Outcome::Unknown;
@@ -149,6 +173,9 @@ impl Client {
                 }
             };
 
+            if let Some(write) = write.filter(|_| state.is_unknown) {
+                write.note_effect();
+            }
             if let Some(wait) = wait {
                 self.back_off(&mut state, wait).await?;
             }
@@ -157,7 +184,7 @@ impl Client {
 
     async fn attempt(
         &self,
-        call: &Call,
+        (call, write): (&Call, Option<&WriteIdentity>),
         choice: &Choice,
         routes: Option<&RouteTable>,
         timeouts: &Timeouts,
@@ -168,6 +195,9 @@ impl Client {
         timeouts.set_header(request.headers_mut(), timeouts.began);
         request.headers_mut().extend(self.claim.map(|claim| (KV_CLAIM, claim.header())));
         self.add_pin(request.headers_mut());
+        if let Some(write) = write {
+            write.add_to(request.headers_mut(), &self.shared.timeline, timeouts.began);
+        }
         if pool.activity.record_call(timeouts.began) >= pool.silence_max() {
             pool.close_idle();
         }
@@ -181,6 +211,31 @@ impl Client {
     fn is_multiplexed(&self, call: &Call) -> bool {
         self.multiplexes
             && KeyPath::split(call.uri.path()).is_some_and(|path| path.call == KeyCall::Kv)
+    }
+
+    /// Replaces a rejected stamp, or fails the call. Returns the minimum delay before the next attempt,
+    /// or `None` to retry immediately.
+    fn renew_stamp(
+        &self,
+        write: Option<&WriteIdentity>,
+        node: &Arc<str>,
+        (problem, headers): (Problem, &HeaderMap),
+        state: &mut CallState,
+    ) -> Result<Option<Duration>, ClientError> {
+        let renewed = write.and_then(|it| it.renew(&problem, headers, &self.shared.timeline));
+        let Some(temporary) = renewed else {
+            return Err(ClientError::Unknown { reason: problem.detail });
+        };
+        state.rejection = Some(Box::new(temporary));
+
+        // One rejection is the usual start of a client's first write.
+        let is_first = !std::mem::replace(&mut state.has_renewed_stamp, true);
+        if is_first && write.is_some_and(WriteIdentity::has_stamp) {
+            state.check_time(Instant::now())?;
+            return Ok(None);
+        }
+        state.avoided.push(Arc::clone(node));
+        Ok(Some(Duration::ZERO))
     }
 
     /// Leaves a node that has not responded.

@@ -175,7 +175,7 @@ impl Client {
             learns_leader: false,
             avoided: Vec::new(),
         };
-        self.call(&call).await.map(drop)
+        self.call_stamped(&call).await.map(drop)
     }
 }
 

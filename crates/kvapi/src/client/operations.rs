@@ -30,6 +30,7 @@ use crate::history::History;
 use crate::kv::{LocateAnswer, RingDocument};
 use crate::moment::{RemoteClock, now_ms};
 use crate::paths::{KEY_BYTES_MAX, KeyPathError, kv_path, locate_path};
+use crate::stamp::{KV_STAMP, STAMP_UNKNOWN};
 
 /// The least time between two refreshes of the ring that failures cause.
 const REFRESH_PAUSE: Duration = Duration::from_secs(1);
@@ -216,11 +217,11 @@ impl Client {
         Ok(RemoteClock::of_response(&self.ring_headers().await?, now_ms()))
     }
 
-    async fn ring_headers(&self) -> Result<HeaderMap, ClientError> {
+    pub(super) async fn ring_headers(&self) -> Result<HeaderMap, ClientError> {
         let call = Call {
             method: Method::GET,
             uri: Uri::from_static(RING_PATH),
-            headers: HeaderMap::new(),
+            headers: HeaderMap::from_iter([(KV_STAMP, STAMP_UNKNOWN)]),
             body: Bytes::new(),
             effect: Effect::Read,
             target: Target::Any,
@@ -300,10 +301,15 @@ impl Client {
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = Uri::from_static(RING_PATH);
         self.add_pin(request.headers_mut());
+        // Asking for the time saves the first write a round trip.
+        request.headers_mut().insert(KV_STAMP, STAMP_UNKNOWN);
         let silence = self.shared.options.read_attempt_timeout.min(self.deadline);
         let timeouts = Timeouts { silence, retry_by: deadline, ..Timeouts::until(deadline) };
         match exchange(&pool, &request, &timeouts).await.unless_gateway_error(&pool).into_result() {
-            Ok(response) if response.status() == StatusCode::OK => parse(&response),
+            Ok(response) if response.status() == StatusCode::OK => {
+                self.shared.timeline.record(response.headers());
+                parse(&response)
+            }
             Ok(response) => Err(match problem_of(&response) {
                 Some(problem) => ClientError::Problem(Box::new(problem)),
                 None => unexpected(&response, &format!("status {}", response.status())),

@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::call::{Call, EarlierUnknown, Effect, Target, problem_of};
 use super::operations::{key_call, meta_of, parse, text_of, unexpected, uri, version_of};
+use super::stamps::WriteIdentity;
 use super::{
     AppendOptions, Client, ClientError, IdempotencyKey, IncrementOptions, ListedKey, PutOptions,
     WriteAnswer,
@@ -23,7 +24,7 @@ use crate::batch::{
 };
 use crate::headers::{KV_IDEMPOTENT_REPLAY, Precondition};
 use crate::operation::{Bounds, Operation, OperationsRequest, TransactionRequest};
-use crate::problem::{Outcome, Problem, ProblemCode};
+use crate::problem::{Outcome, Problem, ProblemCode, Retry};
 use crate::ttl::Ttl;
 use crate::txn::TXN_PATH;
 
@@ -186,13 +187,13 @@ impl Client {
 
     /// Repeats a batch until the outcomes of all its operations are known.
     async fn send_batch(&self, ops: &[&BatchOp], call: Call) -> Result<BatchAnswer, ClientError> {
-        let idempotency_key = self.next_idempotency_key();
+        let identity = self.next_identity();
         let started = Instant::now();
         let mut earlier_results: Option<Vec<OpResult>> = None;
         let mut was_lost = false;
 
         loop {
-            let sent = self.write_idempotent(call.clone(), &idempotency_key);
+            let sent = self.write_idempotent(call.clone(), &identity);
             let response = match &earlier_results {
                 None => sent.await,
                 Some(_) => {
@@ -206,10 +207,13 @@ impl Client {
                 self.shared.near.iter().for_each(|near| near.invalidate(&key, Instant::now()));
             }
 
+            let mut is_renewed = false;
             let (results, is_last) = match (response, &earlier_results) {
                 (Ok(response), _) => {
                     was_lost |= response.extensions().get::<EarlierUnknown>().is_some();
-                    (results_of(ops.len(), &response)?, false)
+                    let mut results = results_of(ops.len(), &response)?;
+                    is_renewed = self.update_stamp(&identity, &mut results, response.headers());
+                    (results, false)
                 }
                 (Err(error), None) => return Err(error),
                 (Err(error), Some(earlier_results)) => {
@@ -220,7 +224,10 @@ impl Client {
             let results =
                 merge_results(ops, earlier_results.unwrap_or_default(), results, was_lost);
 
-            let is_known = results.iter().all(|result| result.outcome != Outcome::Unknown);
+            // Another attempt cannot resolve an operation whose stamp has expired.
+            let is_open =
+                |it: &OpResult| it.outcome == Outcome::Unknown && stamp_problem(it).is_none();
+            let is_known = !is_renewed && !results.iter().any(is_open);
             let options = &self.shared.options;
             let is_last = is_last || started.elapsed() + options.backoff_max >= self.deadline;
             if is_known || is_last || !self.shared.supports_idempotency_keys.load(Ordering::Relaxed)
@@ -232,6 +239,29 @@ impl Client {
             // On the retry, operations that were already applied return their stored results.
             tokio::time::sleep(jittered(options.backoff_max)).await;
         }
+    }
+
+    /// Records whether a batch has had any effect, and replaces a stamp that some partitions have
+    /// rejected. Returns whether their operations can now be repeated.
+    fn update_stamp(
+        &self,
+        identity: &WriteIdentity,
+        results: &mut [OpResult],
+        headers: &HeaderMap,
+    ) -> bool {
+        if results.iter().any(|it| it.outcome != Outcome::NotApplied || !is_for_now(it.status)) {
+            identity.note_effect();
+        }
+
+        let rejections = results.iter().filter_map(stamp_problem);
+        let strictest = rejections.max_by_key(|problem| problem.retry == Retry::ReadFirst);
+        let renewed = strictest.and_then(|it| identity.renew(it, headers, &self.shared.timeline));
+        let Some(temporary) = renewed else { return false };
+
+        for result in results.iter_mut().filter(|result| stamp_problem(result).is_some()) {
+            *result = failure(temporary.clone());
+        }
+        true
     }
 
     /// Executes up to 1000 operations on any keys, in order. Either all take effect or none. Needs
@@ -255,14 +285,14 @@ impl Client {
         let request = TransactionRequest::new(ops);
         let mut call = self.operations_call(TXN_PATH, &request, Effect::Read)?;
         let writes = || request.ops.iter().map(|op| &op.base).filter(|op| op.op.is_write());
-        if writes().next().is_some() {
+        let identity = writes().next().map(|_| self.next_identity());
+        if identity.is_some() {
             call.effect = Effect::IdempotentWrite;
-            self.next_idempotency_key().add_to(&mut call.headers, self.deadline);
         }
 
         let paced =
             self.shared.pacer.start(request.ops.len(), call.body.len(), self.deadline).await?;
-        let response = self.call(&call).await;
+        let response = self.call_as(&call, identity.as_ref()).await;
         if response.is_ok() {
             paced.complete();
         }
@@ -288,7 +318,7 @@ impl Client {
         };
         let request = BatchRequest { ops: keys.iter().map(deletion).collect(), atomic: false };
         let call = self.operations_call(BATCH_PATH, &request, Effect::IdempotentWrite)?;
-        let response = self.call(&call).await;
+        let response = self.call_stamped(&call).await;
         for listed in keys {
             self.shared.near.iter().for_each(|near| near.invalidate(&listed.key, Instant::now()));
         }
@@ -310,16 +340,17 @@ impl Client {
         self.add_versions(&mut call.headers)?;
         let response =
             match is_idempotent || self.versions.is_some() || self.idempotency_key.is_some() {
-                true => self.write_idempotent(call, &self.next_idempotency_key()).await,
-                false => self.call(&call).await,
+                true => self.write_idempotent(call, &self.next_identity()).await,
+                false => self.call_stamped(&call).await,
             };
         self.shared.near.iter().for_each(|near| near.invalidate(key, Instant::now()));
         response
     }
 
-    /// Returns the caller's idempotency key, or else a random key.
-    fn next_idempotency_key(&self) -> IdempotencyKey {
-        self.idempotency_key.as_deref().cloned().unwrap_or_else(IdempotencyKey::for_one_call)
+    /// Identifies a write by the caller's idempotency key, or else by a random key.
+    fn next_identity(&self) -> WriteIdentity {
+        let key = self.idempotency_key.as_deref().cloned();
+        WriteIdentity::new(Some(key.unwrap_or_else(IdempotencyKey::for_one_call)), self.deadline)
     }
 
     /// Sends a write with an idempotency key. If the cluster does not support idempotency keys, the
@@ -327,20 +358,18 @@ impl Client {
     async fn write_idempotent(
         &self,
         mut call: Call,
-        idempotency_key: &IdempotencyKey,
+        identity: &WriteIdentity,
     ) -> Result<Response<Bytes>, ClientError> {
         let is_supported = &self.shared.supports_idempotency_keys;
         let is_optional = self.idempotency_key.is_none();
         if is_optional && !is_supported.load(Ordering::Relaxed) {
-            return self.call(&call).await;
+            return self.call_stamped(&call).await;
         }
-        let plain = call.clone();
-        call.effect = Effect::IdempotentWrite;
-        idempotency_key.add_to(&mut call.headers, self.deadline);
-        match self.call(&call).await {
+        let effect = std::mem::replace(&mut call.effect, Effect::IdempotentWrite);
+        match self.call_as(&call, Some(identity)).await {
             Err(error) if is_optional && error.is_idempotency_unsupported() => {
                 is_supported.store(false, Ordering::Relaxed);
-                self.call(&plain).await
+                self.call_stamped(&Call { effect, ..call }).await
             }
             result => result,
         }
@@ -398,6 +427,11 @@ fn merge_results(
     let mut before = before.into_iter();
     let merged = now.into_iter().enumerate().map(|(index, now)| {
         let before = before.next().filter(|before| before.outcome != Outcome::NotApplied);
+        if stamp_problem(&now).is_some()
+            && let Some(before) = before.clone().filter(|it| it.outcome == Outcome::Applied)
+        {
+            return before;
+        }
         if now.outcome != Outcome::NotApplied || !is_for_now(now.status) {
             return now;
         }
@@ -406,15 +440,21 @@ fn merge_results(
             Some(before) => before,
             None if was_lost && is_write => {
                 let detail = "an earlier attempt may have been applied";
-                let problem = Problem::new(ProblemCode::OutcomeUnknown, detail);
-                let status = problem.status;
-                let outcome = problem.outcome;
-                OpResult { status, outcome, problem: Some(problem), ..OpResult::default() }
+                failure(Problem::new(ProblemCode::OutcomeUnknown, detail))
             }
             None => now,
         }
     });
     merged.collect()
+}
+
+fn failure(problem: Problem) -> OpResult {
+    let Problem { status, outcome, .. } = problem;
+    OpResult { status, outcome, problem: Some(problem), ..OpResult::default() }
+}
+
+fn stamp_problem(result: &OpResult) -> Option<&Problem> {
+    result.problem.as_ref().filter(|problem| problem.is_stamp_rejected())
 }
 
 fn set_content_type(headers: &mut HeaderMap, text: Option<&str>) -> Result<(), ClientError> {

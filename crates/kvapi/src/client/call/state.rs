@@ -48,6 +48,7 @@ pub(super) struct CallState {
     pub(super) transport_error: Option<String>,
     /// Whether an earlier attempt may have been applied.
     pub(super) is_unknown: bool,
+    pub(super) has_renewed_stamp: bool,
 }
 
 impl Client {
@@ -69,6 +70,7 @@ impl Client {
             rejection: None,
             transport_error: None,
             is_unknown: false,
+            has_renewed_stamp: false,
         }
     }
 }

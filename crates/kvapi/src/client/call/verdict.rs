@@ -10,11 +10,12 @@ use crate::client::ClientError;
 use crate::problem::{Outcome, Problem, ProblemCode, Retry};
 
 /// The decision that follows from a response.
-#[expect(clippy::large_enum_variant, reason = "a verdict is matched immediately, and never stored")]
 pub(super) enum Verdict {
     Done(Response<Bytes>),
     Failed(ClientError),
     Retry(Problem, RetryAction),
+    /// The attempt has had no effect. The headers may have the cluster's time.
+    StampRejected(Problem, HeaderMap),
 }
 
 /// How to retry after a rejection.
@@ -51,6 +52,10 @@ pub(super) fn classify(call: &Call, authority: &str, response: Response<Bytes>) 
             }
         });
     };
+
+    if problem.is_stamp_rejected() {
+        return Verdict::StampRejected(problem, response.into_parts().0.headers);
+    }
 
     let is_unknown = problem.outcome == Outcome::Unknown;
     if call.effect == Effect::Write && is_unknown {
