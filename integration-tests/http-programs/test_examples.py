@@ -14,6 +14,14 @@ each_language = pytest.mark.parametrize("language", LANGUAGES)
 TOUR = ["count: 1", "value: 1", "swapped: true", "swapped again: false"]
 
 
+class LosesResults(Proxy):
+    """Loses the response to an applied write, but not the rejection that tells a client the time."""
+
+    def filter_response(self, data):
+        self.drops_responses = b"etag:" in data.lower()
+        return super().filter_response(data)
+
+
 def check_tour(command, keys, route, shell):
     lines = shell.run(*command, *keys).splitlines()
 
@@ -42,8 +50,7 @@ def test_any_key_is_safe(language, route, shell, programs):
 @over(["plain-direct"], quick=["plain-direct"])
 @each_language
 def test_a_write_whose_response_is_lost_is_applied_once(language, route, shell, programs, key):
-    with Proxy(route.endpoints[0]) as lossy:
-        lossy.drops_responses = True
+    with LosesResults(route.endpoints[0]) as lossy:
         shell.variables["KV_ENDPOINTS"] = f"{lossy.endpoint},{route.endpoints[1]}"
 
         check_tour(programs.command(language, "main"), [key], route, shell)

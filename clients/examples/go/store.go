@@ -8,6 +8,7 @@ import (
 	"crypto/x509"
 	"encoding/base64"
 	"encoding/hex"
+	"encoding/json"
 	"fmt"
 	"io"
 	"net"
@@ -23,6 +24,8 @@ const (
 	connectionsPerNode = 64
 	attemptTimeout     = 6 * time.Second  // Longer than a node's request_timeout.
 	callTimeout        = 30 * time.Second // Includes all retries.
+	stampLifetime      = time.Minute      // No attempt of a write takes effect after this time.
+	readingAgeMax      = time.Minute      // Clocks drift, so an older reading of the time is not used.
 )
 
 // Store sends requests to a ringkv cluster. Share one Store between all goroutines.
@@ -32,6 +35,14 @@ type Store struct {
 	calls     *http.Client
 	watches   *http.Client
 	current   atomic.Int64 // The index of the endpoint in use.
+	reading   atomic.Pointer[reading]
+}
+
+// reading is the cluster's time from a response.
+type reading struct {
+	timeline   string
+	millis     int64
+	receivedAt time.Time
 }
 
 // Value is a stored value. Version is its ETag, with the quotes.
@@ -145,6 +156,15 @@ func (r response) asError() error {
 	return fmt.Errorf("status %d: %s", r.status, r.body)
 }
 
+// mayRenewStamp reports whether the write's stamp was rejected, and a new stamp cannot apply it twice.
+func (r response) mayRenewStamp(mayBeApplied bool) bool {
+	var problem struct{ Type, Retry string }
+	if r.status < 400 || json.Unmarshal(r.body, &problem) != nil {
+		return false
+	}
+	return problem.Type == "urn:ringkv:problem:stamp-rejected" && (!mayBeApplied || problem.Retry != "read_first")
+}
+
 // write gives all attempts the same idempotency key, so the write is applied at most once.
 func (s *Store) write(ctx context.Context, r request) (response, error) {
 	id := make([]byte, 16)
@@ -161,14 +181,30 @@ func (s *Store) call(ctx context.Context, r request) (response, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
+	// All attempts carry the time of the first, so the cluster rejects one that arrives late.
+	began := time.Now()
+	if r.method != "GET" {
+		r.header.Set("KV-Stamp", s.stamp(began))
+	}
+
 	backoff := 20 * time.Millisecond
+	mayBeApplied, wasRenewed := false, false
 	for {
 		node := s.current.Load()
 		result, err := s.attempt(ctx, s.endpoints[node], r)
-		if err == nil {
-			if !isRetryable(result.status) {
-				return result, nil
+		switch {
+		case err == nil && result.mayRenewStamp(mayBeApplied):
+			r.header.Set("KV-Stamp", s.stamp(began))
+			if !wasRenewed {
+				wasRenewed = true
+				continue
 			}
+		case err == nil && !isRetryable(result.status):
+			return result, nil
+		default:
+			mayBeApplied = true
+		}
+		if err == nil {
 			err = result.asError()
 		}
 
@@ -193,6 +229,24 @@ func (s *Store) call(ctx context.Context, r request) (response, error) {
 	}
 }
 
+// stamp returns the KV-Stamp of a write. The cluster responds to "unknown" with its time.
+func (s *Store) stamp(began time.Time) string {
+	last := s.reading.Load()
+	if last == nil || time.Since(last.receivedAt) > readingAgeMax {
+		return "unknown"
+	}
+
+	millis := last.millis + began.Sub(last.receivedAt).Milliseconds()
+	return fmt.Sprintf("%s.%d.%d", last.timeline, millis, stampLifetime.Milliseconds())
+}
+
+func (s *Store) recordTime(header string) {
+	timeline, text, _ := strings.Cut(header, ".")
+	if millis, err := strconv.ParseInt(text, 10, 64); err == nil {
+		s.reading.Store(&reading{timeline, millis, time.Now()})
+	}
+}
+
 func isRetryable(status int) bool {
 	return status == 408 || status == 429 || status == 502 || status == 503 || status == 504
 }
@@ -206,6 +260,7 @@ func (s *Store) attempt(ctx context.Context, endpoint string, r request) (respon
 		return response{}, err
 	}
 	defer opened.Body.Close()
+	s.recordTime(opened.Header.Get("KV-Timeline"))
 
 	// A connection is reused only after its response has been read to the end.
 	body, err := io.ReadAll(opened.Body)

@@ -32,12 +32,19 @@ final class Store {
     /** A stored value. The version is its ETag, with the quotes. */
     record Value(byte[] data, String version) {}
 
+    /** The cluster's time from a response, and the System.nanoTime at which it was received. */
+    private record Reading(String timeline, long millis, long receivedAt) {}
+
     static final Set<Integer> RETRYABLE = Set.of(408, 429, 502, 503, 504);
     private static final int CONNECTIONS = 64;
     // Longer than a node's request_timeout.
     private static final Duration ATTEMPT_TIMEOUT = Duration.ofSeconds(6);
     // No attempt starts after this time.
     private static final Duration CALL_TIMEOUT = Duration.ofSeconds(30);
+    // No attempt of a write takes effect after this time.
+    private static final Duration STAMP_LIFETIME = Duration.ofMinutes(1);
+    // Clocks drift, so an older reading of the time is not used.
+    private static final Duration READING_AGE_MAX = Duration.ofMinutes(1);
 
     final List<String> endpoints;
     private final String token;
@@ -45,6 +52,7 @@ final class Store {
     private final AtomicInteger currentNode = new AtomicInteger();
     // HttpClient has no limit of its own: it opens a connection for each concurrent call.
     private final Semaphore connections = new Semaphore(CONNECTIONS, true);
+    private volatile Reading reading;
 
     /** Takes comma-separated URLs. For a cluster without TLS, token and caFile are null. */
     Store(String endpoints, String token, String caFile) throws IOException, GeneralSecurityException {
@@ -61,7 +69,7 @@ final class Store {
 
     /** Returns null if the key does not exist. */
     Value get(String key) throws IOException, InterruptedException {
-        var response = call(keyPath(key), HttpRequest.newBuilder());
+        var response = call(keyPath(key), HttpRequest.newBuilder(), false);
         return switch (response.statusCode()) {
             case 200 -> new Value(response.body(), response.headers().firstValue("ETag").orElseThrow());
             case 404 -> null;
@@ -105,25 +113,44 @@ final class Store {
     private HttpResponse<byte[]> write(String path, HttpRequest.Builder request)
             throws IOException, InterruptedException {
         request.header("Idempotency-Key", UUID.randomUUID().toString());
-        return call(path, request);
+        return call(path, request, true);
     }
 
     /** Tries one node after another, until it gets a final response or times out. */
-    private HttpResponse<byte[]> call(String path, HttpRequest.Builder request)
+    private HttpResponse<byte[]> call(String path, HttpRequest.Builder request, boolean isWrite)
             throws IOException, InterruptedException {
-        long deadline = System.nanoTime() + CALL_TIMEOUT.toNanos();
+        // All attempts carry the time of the first, so the cluster rejects one that arrives late.
+        long began = System.nanoTime();
+        if (isWrite) {
+            request.setHeader("KV-Stamp", stamp(began));
+        }
+
+        long deadline = began + CALL_TIMEOUT.toNanos();
         long backoffMillis = 20;
+        boolean mayBeApplied = false;
+        boolean wasRenewed = false;
         IOException lastFailure = null;
 
         while (acquireConnection(deadline)) {
             int node = currentNode.get();
             try {
                 var response = send(endpoints.get(node) + path, request, BodyHandlers.ofByteArray());
-                if (!RETRYABLE.contains(response.statusCode())) {
+                response.headers().firstValue("KV-Timeline").ifPresent(this::recordTime);
+
+                if (mayRenewStamp(response, mayBeApplied)) {
+                    request.setHeader("KV-Stamp", stamp(began));
+                    if (!wasRenewed) {
+                        wasRenewed = true;
+                        continue;
+                    }
+                } else if (RETRYABLE.contains(response.statusCode())) {
+                    mayBeApplied = true;
+                } else {
                     return response;
                 }
                 lastFailure = failure(response);
             } catch (ExecutionException | TimeoutException error) {
+                mayBeApplied = true;
                 lastFailure = new IOException(error);
             } finally {
                 connections.release();
@@ -136,6 +163,29 @@ final class Store {
             backoffMillis = Math.min(2 * backoffMillis, 1000);
         }
         throw new IOException("the call timed out", lastFailure);
+    }
+
+    /** Returns the KV-Stamp of a write. The cluster responds to "unknown" with its time. */
+    private String stamp(long began) {
+        var last = reading;
+        if (last == null || System.nanoTime() - last.receivedAt() > READING_AGE_MAX.toNanos()) {
+            return "unknown";
+        }
+
+        long millis = last.millis() + TimeUnit.NANOSECONDS.toMillis(began - last.receivedAt());
+        return last.timeline() + "." + millis + "." + STAMP_LIFETIME.toMillis();
+    }
+
+    private void recordTime(String header) {
+        var fields = header.split("\\.");
+        reading = new Reading(fields[0], Long.parseLong(fields[1]), System.nanoTime());
+    }
+
+    /** Returns whether the write's stamp was rejected, and a new stamp cannot apply it twice. */
+    private static boolean mayRenewStamp(HttpResponse<byte[]> response, boolean mayBeApplied) {
+        var problem = response.statusCode() < 400 ? "" : new String(response.body(), UTF_8);
+        return problem.contains("\"type\":\"urn:ringkv:problem:stamp-rejected\"")
+                && !(mayBeApplied && problem.contains("\"retry\":\"read_first\""));
     }
 
     private boolean acquireConnection(long deadline) throws InterruptedException {

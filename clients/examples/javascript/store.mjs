@@ -9,6 +9,8 @@ export const RETRYABLE = new Set([408, 429, 502, 503, 504]);
 const CONNECTIONS_PER_NODE = 64;
 const ATTEMPT_TIMEOUT_MS = 6_000; // Longer than a node's request_timeout.
 const CALL_TIMEOUT_MS = 30_000; // No attempt starts after this time.
+const STAMP_LIFETIME_MS = 60_000; // No attempt of a write takes effect after this time.
+const READING_AGE_MAX_MS = 60_000; // Clocks drift, so an older reading of the time is not used.
 
 /** Sends requests to a ringkv cluster. Share one Store in the whole process. */
 export class Store {
@@ -17,6 +19,7 @@ export class Store {
   #watchAgent;
   #authorization;
   #currentNode = 0;
+  #reading; // The cluster's time from a response.
 
   /** Takes comma-separated URLs. For a cluster without TLS, omit token and caFile. */
   constructor(endpoints, token, caFile) {
@@ -65,18 +68,37 @@ export class Store {
 
   /** Tries one node after another, until it gets a final response or times out. */
   async #call(request) {
-    const deadline = performance.now() + CALL_TIMEOUT_MS;
+    // All attempts carry the time of the first, so the cluster rejects one that arrives late.
+    const began = performance.now();
+    if (request.method !== "GET") request.headers["KV-Stamp"] = this.#stamp(began);
+
+    const deadline = began + CALL_TIMEOUT_MS;
     let backoffMs = 20;
+    let mayBeApplied = false;
+    let wasRenewed = false;
     let lastFailure;
 
     while (performance.now() < deadline) {
       const node = this.#currentNode;
       try {
         const stream = await this.open(this.endpoints[node], request);
+        this.#recordTime(stream.headers["kv-timeline"]);
         const response = await readResponse(stream);
-        if (!RETRYABLE.has(response.status)) return response;
+
+        if (mayRenewStamp(response, mayBeApplied)) {
+          request.headers["KV-Stamp"] = this.#stamp(began);
+          if (!wasRenewed) {
+            wasRenewed = true;
+            continue;
+          }
+        } else if (RETRYABLE.has(response.status)) {
+          mayBeApplied = true;
+        } else {
+          return response;
+        }
         lastFailure = failure(response);
       } catch (error) {
+        mayBeApplied = true;
         lastFailure = error;
       }
 
@@ -87,6 +109,21 @@ export class Store {
       backoffMs = Math.min(2 * backoffMs, 1000);
     }
     throw new Error("the call timed out", { cause: lastFailure });
+  }
+
+  /** Returns the KV-Stamp of a write. The cluster responds to "unknown" with its time. */
+  #stamp(began) {
+    const last = this.#reading;
+    if (!last || performance.now() - last.receivedAt > READING_AGE_MAX_MS) return "unknown";
+
+    const millis = Math.floor(last.millis + began - last.receivedAt);
+    return `${last.timeline}.${millis}.${STAMP_LIFETIME_MS}`;
+  }
+
+  #recordTime(header) {
+    if (!header) return;
+    const [timeline, millis] = header.split(".");
+    this.#reading = { timeline, millis: Number(millis), receivedAt: performance.now() };
   }
 
   /** Sends one request, and returns the response as a stream. A watch times out only until it starts. */
@@ -104,6 +141,13 @@ export class Store {
       request.end(body);
     });
   }
+}
+
+/** Returns whether the write's stamp was rejected, and a new stamp cannot apply it twice. */
+function mayRenewStamp({ status, body }, mayBeApplied) {
+  if (status !== 409 && status !== 428) return false;
+  const { type, retry } = JSON.parse(body);
+  return type === "urn:ringkv:problem:stamp-rejected" && (!mayBeApplied || retry !== "read_first");
 }
 
 /** Uses base64url, because URLs resolve the keys "." and ".." even if they are percent-encoded. */
