@@ -303,13 +303,16 @@ impl World {
     }
 
     /// Returns whether a retry comes after its idempotency window. Clients retry only briefly, so this needs
-    /// the documented exception: a stop of all nodes, whose wall clocks then measure too long a gap.
+    /// the documented exception: during a stop of all nodes, their wall clocks have moved forward by more
+    /// than the error that the cluster had detected.
     fn has_window_ended_early(&mut self, node: usize, attempt: Attempt) -> bool {
         let Some(key) = self.idempotency_key_of(node, attempt) else { return false };
         let request = &mut self.requests[attempt.request];
         let first_ms = *request.first_received_ms.get_or_insert(key.received_ms);
 
-        let is_late = request.in_doubt && key.received_ms >= first_ms + key.window_ms;
+        let group = GroupId::of_partition(self.keys[request.key].partition);
+        let corrected_ms = first_ms + self.oracle.detected_error_ms(group, request.invoked);
+        let is_late = request.in_doubt && key.received_ms >= corrected_ms + key.window_ms;
         is_late && self.is_time_lost()
     }
 

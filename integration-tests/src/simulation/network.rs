@@ -105,6 +105,8 @@ pub struct Network {
     /// A leader, and the time until which its appends are dropped. Its heartbeats still arrive, so
     /// it remains leader and its followers' logs stay equal.
     pub drop_appends: Option<(usize, u64)>,
+    /// A node that receives no node heartbeats, and so no clock samples.
+    pub drop_node_heartbeats: Option<usize>,
     /// Disables message loss, duplication and extra delays.
     pub is_reliable: bool,
 }
@@ -149,7 +151,9 @@ impl Network {
         rng: &mut Rng,
         counters: &mut Counters,
     ) -> Vec<(u64, Envelope)> {
-        if self.is_cut(from, to, now) {
+        let is_dropped =
+            self.drop_node_heartbeats == Some(to) && matches!(message, PeerMessage::Heartbeat(_));
+        if is_dropped || self.is_cut(from, to, now) {
             counters.messages_lost += 1;
             return Vec::new();
         }

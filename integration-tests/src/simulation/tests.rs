@@ -2,6 +2,7 @@
 
 mod advice;
 mod clocks;
+mod corrections;
 mod damage;
 mod delays;
 mod discards;

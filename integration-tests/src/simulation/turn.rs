@@ -127,7 +127,7 @@ impl World {
             Effect::Send { to, message } => {
                 appends_are_contiguous(number, &message)?;
                 self.check_message_level(number, &message)?;
-                self.wall_clocks.note_sent(&message, self.now);
+                self.note_timeline(number, &message);
                 self.send(number, to, message);
             }
             // An earlier effect of this turn stopped the process and closed its connections.

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use kvcore::message::PeerMessage;
 use kvcore::{Level, TimelineId};
 
-use super::profile::{SECONDS, Setup};
+use super::node::EPOCH_MS;
+use super::profile::{MILLIS, SECONDS, Setup};
 use super::rng::Rng;
 use super::world::World;
 
@@ -24,6 +25,8 @@ pub enum ClockFaults {
     LateCorrections,
     /// Any number of clocks step at any time, often to the same wrong time.
     Steps,
+    /// A scripted test sets the clocks.
+    Scripted,
 }
 
 impl ClockFaults {
@@ -35,13 +38,19 @@ impl ClockFaults {
         }
         [Self::OneWrong, Self::LateCorrections, Self::Steps][rng(setup, 1).index(3)]
     }
+
+    /// Returns whether any clock may go wrong, and is then corrected.
+    #[must_use]
+    pub fn are_random(self) -> bool {
+        matches!(self, Self::LateCorrections | Self::Steps)
+    }
 }
 
 /// Returns how long before the run its first ring was activated.
 #[must_use]
 pub fn ring_age_ms(setup: &Setup) -> u64 {
     match ClockFaults::of(setup) {
-        ClockFaults::OneWrong => 0,
+        ClockFaults::OneWrong | ClockFaults::Scripted => 0,
         ClockFaults::LateCorrections | ClockFaults::Steps => RING_AGES_MS[rng(setup, 2).index(3)],
     }
 }
@@ -61,8 +70,16 @@ pub struct WallClocks {
     learning_seconds: BTreeMap<usize, u64>,
     /// The times at which a starting node could reach no node that knew the time.
     stops: Vec<u64>,
-    /// When each timeline was first announced.
-    timelines: BTreeMap<TimelineId, u64>,
+    timelines: BTreeMap<TimelineId, AnnouncedTimeline>,
+}
+
+/// What heartbeats have shown of a timeline.
+#[derive(Clone, Copy, Debug)]
+struct AnnouncedTimeline {
+    since: u64,
+    /// The range of the errors that the cluster's wall time had on it.
+    error_ms_min: i64,
+    error_ms_max: i64,
 }
 
 impl WallClocks {
@@ -87,19 +104,17 @@ impl WallClocks {
         self.stops.iter().any(|at| from <= at + ELECTION && *at <= to.saturating_add(SECONDS))
     }
 
-    /// Records the timeline in a node's heartbeat.
-    pub fn note_sent(&mut self, message: &PeerMessage, now: u64) {
-        if let PeerMessage::Heartbeat(heartbeat) = message
-            && let Some(timeline) = heartbeat.clock.timeline
-        {
-            self.timelines.entry(timeline.id).or_insert(now);
-        }
-    }
-
     /// Returns whether some node has started a timeline between two simulated times.
     #[must_use]
     pub fn has_new_timeline(&self, from: u64, to: u64) -> bool {
-        self.timelines.values().any(|at| (from..=to).contains(at))
+        self.timelines.values().any(|timeline| (from..=to).contains(&timeline.since))
+    }
+
+    /// Returns the most by which the error of the cluster's wall time has grown between two timelines.
+    #[must_use]
+    pub fn forward_change_ms(&self, from: TimelineId, to: TimelineId) -> u64 {
+        let change_ms = self.timelines[&to].error_ms_max - self.timelines[&from].error_ms_min;
+        change_ms.max(0).unsigned_abs()
     }
 
     fn draw_error_ms(&mut self) -> i64 {
@@ -113,6 +128,23 @@ fn any_error_ms(rng: &mut Rng) -> i64 {
 }
 
 impl World {
+    /// Records the timeline in a node's heartbeat, and the error of the node's wall time on it.
+    pub(super) fn note_timeline(&mut self, number: usize, message: &PeerMessage) {
+        let PeerMessage::Heartbeat(heartbeat) = message else { return };
+        let node = &self.nodes[number];
+        let (Some(sample), Some(process)) = (heartbeat.clock.timeline, &node.process) else {
+            return;
+        };
+        let wall_ms = process.clock.unix_ms(node.clock.local(self.now));
+        let error_ms = wall_ms.cast_signed() - (EPOCH_MS + self.now / MILLIS).cast_signed();
+
+        let first =
+            AnnouncedTimeline { since: self.now, error_ms_min: error_ms, error_ms_max: error_ms };
+        let timeline = self.wall_clocks.timelines.entry(sample.id).or_insert(first);
+        timeline.error_ms_min = timeline.error_ms_min.min(error_ms);
+        timeline.error_ms_max = timeline.error_ms_max.max(error_ms);
+    }
+
     /// Returns whether all nodes have restarted, and their wall clocks may all be wrong.
     pub(super) fn is_time_lost(&self) -> bool {
         let clocks = &self.wall_clocks;
@@ -126,7 +158,7 @@ impl World {
     pub(super) fn boot_wall_clock(&mut self, number: usize) {
         let clocks = &mut self.wall_clocks;
         clocks.learning_seconds.insert(number, LEARNING_SECONDS);
-        if clocks.faults != ClockFaults::OneWrong && !self.is_healing && clocks.rng.chance(600) {
+        if clocks.faults.are_random() && !self.is_healing && clocks.rng.chance(600) {
             self.nodes[number].wall_error_ms = clocks.draw_error_ms();
             self.counters.wrong_boots += 1;
         }
@@ -138,7 +170,7 @@ impl World {
 
         let clocks = &mut self.wall_clocks;
         let error_ms = match clocks.faults {
-            ClockFaults::OneWrong => return,
+            ClockFaults::OneWrong | ClockFaults::Scripted => return,
             _ if self.is_healing || clocks.rng.chance(200) => 0,
             ClockFaults::Steps if clocks.rng.chance(300) => clocks.draw_error_ms(),
             ClockFaults::Steps | ClockFaults::LateCorrections => return,

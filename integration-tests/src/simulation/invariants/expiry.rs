@@ -2,7 +2,7 @@
 
 use kvcore::partition::Lifetime;
 
-use super::oracle::{AppliedWrite, Expiry};
+use super::oracle::{AppliedWrite, Expiry, TimeChange};
 use crate::checker::versioned::NEVER;
 use crate::simulation::node::EPOCH_MS;
 use crate::simulation::profile::MILLIS;
@@ -15,7 +15,8 @@ use crate::simulation::world::World;
 const CLOCK_ERROR_MS: u64 = 1200;
 
 impl World {
-    /// I24: no wall clock ends a TTL early, as long as some node keeps running.
+    /// I24: no wall clock and no minority of paused machines ends a TTL early. The exception is a forward
+    /// change of the wall clocks during a stop of all nodes, beyond the error that the cluster had detected.
     ///
     /// Returns the simulated times between which the value must expire.
     pub(super) fn i24_ttl_lasts(
@@ -42,14 +43,16 @@ impl World {
         let earliest = (invoked + shortest).saturating_sub(CLOCK_ERROR_MS * MILLIS);
         let latest = expiry.set_at + longest + CLOCK_ERROR_MS * MILLIS;
 
-        // After a stop of all nodes, only wall clocks can measure the gap.
         let ended = expiry.reached_at.unwrap_or(self.now);
+        let changes = &self.oracle.times(expiry.group).changes[expiry.earlier_time_changes..];
+        let changes = &changes[..changes.partition_point(|change| change.at <= ended)];
         let may_have_stopped = self.wall_clocks.may_have_stopped(invoked, ended);
-        let has_gap = expiry.has_changed_timeline && may_have_stopped;
-        if has_gap && self.wall_clocks.faults != ClockFaults::OneWrong {
-            return Ok((invoked, NEVER));
-        }
+        let is_gap = |change: &&TimeChange| may_have_stopped && change.from != change.to;
+        let has_gap = changes.iter().any(|change| is_gap(&change));
 
+        let excess_ms = changes.iter().filter(is_gap).map(|it| self.mistaken_for_downtime_ms(it));
+        let excess = excess_ms.fold(0, u64::saturating_add).saturating_mul(MILLIS);
+        let earliest = earliest.saturating_sub(excess);
         if let Some(reached_at) = expiry.reached_at.filter(|at| *at < earliest) {
             let lasted_ms = (reached_at - invoked) / MILLIS;
             let details = format!("a TTL of {ttl_ms} ms ended after {lasted_ms} ms: {write:?}");
@@ -62,7 +65,22 @@ impl World {
         let may_have_wrong_clock = self.wall_clocks.faults != ClockFaults::OneWrong
             || self.nodes.iter().any(|node| node.wall_error_ms != 0);
         let may_be_extended = (has_gap || has_unlogged_gap) && may_have_wrong_clock;
+
+        // A leader that has missed a pause judges by its own time until it hears from its peers.
+        let missed: u64 = self.nodes.iter().map(|it| it.clock.missed_within(0..ended)).sum();
+        let skipped_ms: u64 = changes.iter().map(|change| change.skipped_ms).sum();
+        let latest = latest + missed + skipped_ms * MILLIS;
         Ok((earliest, if may_be_extended { NEVER } else { latest }))
+    }
+
+    /// Returns how far the wall clocks have moved forward between two timelines, other than by the downtime
+    /// and by the correction of a detected error.
+    fn mistaken_for_downtime_ms(&self, change: &TimeChange) -> u64 {
+        if self.wall_clocks.faults == ClockFaults::OneWrong {
+            return 0;
+        }
+        let forward_ms = self.wall_clocks.forward_change_ms(change.from, change.to);
+        forward_ms.saturating_sub(change.detected_error_ms)
     }
 
     /// Checks that one wrong clock does not change the expiry times that clients see.

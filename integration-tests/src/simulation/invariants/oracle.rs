@@ -5,6 +5,7 @@
 //! audit detects a snapshot or restart that changed the state.
 
 mod discards;
+mod times;
 mod verdicts;
 mod writes;
 
@@ -23,6 +24,7 @@ use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{Entry, EntryType};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use self::times::{TimeChange, TimeHistory};
 pub use self::writes::{AppliedWrite, Expiry};
 use super::faulty_rows::FaultyRows;
 use super::transactions::{Applied, TransactionOracle};
@@ -65,6 +67,7 @@ struct Group {
     configurations: BTreeMap<u64, Configuration>,
     state: PartitionState,
     rows: RecordMap,
+    times: TimeHistory,
     /// The key changes, in order.
     changes: Vec<KeyChange>,
     cluster: Option<Arc<ClusterState>>,
@@ -288,14 +291,12 @@ impl Oracle {
             let payload = EntryPayload::decode(&entry.data).map_err(malformed)?;
             log(now, format_args!("group {group} applies {}: {payload:?}", entry.index));
             let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
-            let timeline = |state: &PartitionState| state.time_base.map(|base| base.timeline);
-            let before = timeline(&known.state);
+            let before = known.state;
             known.state.apply_entry_time(payload.entry_time());
-            let is_new_timeline = before.is_some() && before != timeline(&known.state);
+            known.times.record(&before, &known.state, now);
 
             let expiries = self.writes.values_mut().filter_map(|it| it.last_mut()?.expiry.as_mut());
             for expiry in expiries.filter(|it| it.group == group && it.reached_at.is_none()) {
-                expiry.has_changed_timeline |= is_new_timeline;
                 expiry.reached_at = (known.state.clock_ms >= expiry.at_ms).then_some(now);
             }
 

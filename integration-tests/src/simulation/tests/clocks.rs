@@ -24,7 +24,7 @@ impl TestCluster {
         self.start(node);
     }
 
-    fn make_leader(&mut self, node: usize) {
+    pub(super) fn make_leader(&mut self, node: usize) {
         self.wait_until("a leader", |world| serving_leader(world, group()).is_some());
         for _ in 0..100 {
             match self.world.leader(group()) {

@@ -34,8 +34,8 @@ pub struct Expiry {
     pub set_at: u64,
     /// The simulated time at which the partition's time reached `at_ms`.
     pub reached_at: Option<u64>,
-    /// Whether the partition took up another timeline before then.
-    pub has_changed_timeline: bool,
+    /// How often the partition's time base had changed when the TTL was set.
+    pub earlier_time_changes: usize,
 }
 
 impl Oracle {
@@ -108,7 +108,7 @@ impl Oracle {
             set_at_wall_ms: state.wall_ms(),
             set_at: now,
             reached_at: None,
-            has_changed_timeline: false,
+            earlier_time_changes: self.times(group).changes.len(),
         }))
     }
 }
