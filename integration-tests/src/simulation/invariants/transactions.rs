@@ -92,6 +92,10 @@ struct Request {
     applied: BTreeMap<PartitionId, Option<u64>>,
     /// Whether a participant has applied a pipeline's writes without a commit.
     is_partial: bool,
+    /// The results that a pipeline must have in each partition that has executed its part.
+    parts: BTreeMap<PartitionId, Vec<Expected>>,
+    /// The results that the client of a pipeline has received.
+    replies: Option<Vec<WriteResult>>,
 }
 
 struct OpenIntent {
@@ -151,6 +155,8 @@ impl TransactionOracle {
             results: None,
             applied: BTreeMap::new(),
             is_partial: false,
+            parts: BTreeMap::new(),
+            replies: None,
         });
         self.requests.len() - 1
     }
@@ -234,6 +240,11 @@ impl TransactionOracle {
         self.i18_locked_records_never_change(applied)?;
         self.i16_records_have_all_committed_writes(applied)?;
         self.i19_decisions_outlive_their_intents(applied)?;
+        if let Command::Transaction(TransactionCommand::Resolve { id, .. }) = command
+            && self.is_pipeline(*id)
+        {
+            self.i17_replies_match_their_parts(self.attempts[id])?;
+        }
         self.note_time(partition, state.clock_ms, now);
         match write_result.filter(|(expected, it)| !self.store.matches(expected, it, &[])) {
             Some(results) => Err(Violation::new("I17", format!("{command:?} has {results:?}"))),

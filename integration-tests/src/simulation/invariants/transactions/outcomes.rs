@@ -26,6 +26,13 @@ impl TransactionOracle {
             _ => None,
         };
         request.has_failed |= failure.is_some();
+        if let Outcome::Committed(replies) = outcome
+            && request.is_writing_pipeline()
+            && request.results.is_some()
+        {
+            request.replies = Some(replies.clone());
+            return self.i17_replies_match_their_parts(number);
+        }
         let request = &self.requests[number];
         let store = &self.store;
         let writes = request.operation.writes();
@@ -39,8 +46,6 @@ impl TransactionOracle {
         let mut states = store.states_since(request.invoked);
         let is_serializable = match (outcome, failure, &request.results) {
             (_, Some(_), Some(_)) => return violation("I16"),
-            // A pipeline's parts have no common instant.
-            (Outcome::Committed(_), _, Some(_)) if request.is_writing_pipeline() => true,
             (_, Some((position, result)), None) => states
                 .any(|it| writes.get(position).is_some_and(|write| has_result(it, write, result))),
             (Outcome::Committed(results), ..) if is_read_only(&writes) => {

@@ -2,6 +2,8 @@
 //!
 //! I26: if the home's writes take effect, so do those of every participant.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use kvcore::partition::Write;
 use kvcore::partition::transaction::{Commit, TransactionId};
@@ -41,6 +43,17 @@ impl TransactionOracle {
         for write in request.operation.writes().iter().filter(|write| write.action.changes_key()) {
             request.applied.entry(self.keys[&write.key]).or_insert(None);
         }
+
+        // A part that only reads may be released without being executed.
+        let mut reads: BTreeMap<_, Vec<Expected>> = BTreeMap::new();
+        for write in request.operation.writes() {
+            let partition = self.keys[&write.key];
+            if !request.applied.contains_key(&partition) {
+                let result = self.store.evaluate(self.store.current(), &write);
+                reads.entry(partition).or_default().extend(result);
+            }
+        }
+        request.parts.extend(reads);
 
         let clock_ms = applied.state.clock_ms;
         self.execute_part(commit.id, |ttl_ms| clock_ms + ttl_ms, applied)
@@ -87,12 +100,39 @@ impl TransactionOracle {
         }
 
         let results = self.store.execute(&writes, |_: &Bytes, ttl_ms| expiry_ms(ttl_ms), now);
-        match results.iter().any(Expected::is_failure) {
-            true => {
-                Err(Violation::new("I17", format!("{request:?} is applied despite {results:?}")))
-            }
-            false => Ok(()),
+        if results.iter().any(Expected::is_failure) {
+            let details = format!("{request:?} is applied despite {results:?}");
+            return Err(Violation::new("I17", details));
         }
+        request.parts.insert(partition, results);
+        Ok(())
+    }
+
+    /// I17: in each partition, a pipeline's replies are the results of its part. The parts have no common
+    /// instant, and some are executed only after the reply.
+    pub(super) fn i17_replies_match_their_parts(&self, number: usize) -> CheckResult {
+        let request = &self.requests[number];
+        let Some(replies) = &request.replies else { return Ok(()) };
+        let writes = request.operation.writes();
+
+        for (partition, expected) in &request.parts {
+            let part =
+                writes.iter().zip(replies).filter(|(it, _)| self.keys[&it.key] == *partition);
+            let part: Vec<_> = part.map(|(_, reply)| reply).collect();
+            let is_right = replies.len() == writes.len()
+                && part.len() == expected.len()
+                && expected
+                    .iter()
+                    .zip(part)
+                    .all(|(it, reply)| self.store.matches(it, reply, expected));
+            if !is_right {
+                return Err(Violation::new(
+                    "I17",
+                    format!("wrong replies in {partition:?}: {request:?}"),
+                ));
+            }
+        }
+        Ok(())
     }
 }
 

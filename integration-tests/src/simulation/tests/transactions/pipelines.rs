@@ -1,11 +1,11 @@
 //! I26: a pipeline whose home stops responding keeps the order of its writes.
 
 use kvcore::Faults;
-use kvcore::partition::Lifetime;
+use kvcore::partition::{Lifetime, WriteResult};
 use kvcore::transaction::Outcome;
 
 use super::TestResult;
-use super::script::{HOME, Script, is_abort, is_commit, put, put_for};
+use super::script::{HOME, Script, is_abort, is_commit, noticed, put, put_for, read};
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::transactions::CallFault;
 
@@ -80,5 +80,23 @@ fn no_intent_is_applied_after_a_recovery_has_discarded_another() -> TestResult {
 
     script.reconnect_home();
     assert_eq!([script.get(&b)?, script.get(&home)?], ["", ""]);
+    script.finish()
+}
+
+#[test]
+fn the_replies_of_each_partition_are_compared() -> TestResult {
+    let (mut script, [a, b, _, home]) = Script::start(Faults::NONE);
+    script.write(put(&b, "old"))?;
+    let request = script.send_pipeline(vec![put(&a, "1"), read(&b), put(&home, "2"), read(&a)]);
+    let Outcome::Committed(replies) = script.outcome(request)? else { panic!("it has failed") };
+    script.wait_until("the resolves", |world| world.oracle.transactions.intents() == 0)?;
+
+    let oracle = &mut script.world().oracle.transactions;
+    for position in 0..replies.len() {
+        let mut wrong = replies.clone();
+        wrong[position] = WriteResult::Read(None);
+        noticed(oracle.check_outcome(request, &Outcome::Committed(wrong)), "I17", "wrong replies");
+    }
+    oracle.check_outcome(request, &Outcome::Committed(replies))?;
     script.finish()
 }
