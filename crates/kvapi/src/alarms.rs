@@ -205,7 +205,7 @@ table! {
             "The node's wall clock disagrees with most of the clocks that it reaches",
             "synchronize the clock", "runbooks.md#ringkvclockskew";
         TtlsExtended = "ttls-extended", Warning, Ongoing, "alarms",
-            "Within the last hour, all nodes restarted with wrong clocks, which made TTLs longer",
+            "Within the last hour, a restart with wrong clocks or a paused machine made TTLs longer",
             "synchronize the clocks", "failures.md#clock-skew";
         EvictedNodeReturns = "evicted-node-returns", Warning, Ongoing, "alarms",
             "An evicted node keeps restarting with its old data",

@@ -14,7 +14,7 @@ use raft::eraftpb::Entry;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::clocks::TimeCheckpoint;
+use crate::clocks::{LoggedTimes, TimeCheckpoint};
 use crate::cluster::{ClusterState, ViewChange};
 use crate::codec::Since;
 use crate::configuration::Configuration;
@@ -320,9 +320,14 @@ pub struct Boot {
 }
 
 impl Boot {
-    /// Returns the latest wall time that the replicas have logged, in Unix milliseconds.
-    pub(crate) fn logged_ms(&self) -> u64 {
-        self.replicas.iter().map(|replica| replica.progress.state.wall_ms()).max().unwrap_or(0)
+    /// Returns the latest times in the node's replicas.
+    pub(crate) fn logged_times(&self) -> LoggedTimes {
+        let states = || self.replicas.iter().map(|replica| &replica.progress.state);
+        let timeline_ms = states().filter_map(|state| state.entry_time().timeline_ms());
+        LoggedTimes {
+            wall_ms: states().map(|state| state.wall_ms()).max().unwrap_or(0),
+            timeline_ms: timeline_ms.max().unwrap_or(0),
+        }
     }
 }
 

@@ -45,7 +45,7 @@ impl SkewAlarm {
     }
 }
 
-/// Returns the detail of the alarm for partitions that could not tell how long the cluster was stopped.
+/// Returns the detail of the alarm for partitions that could not tell how long a stop or a pause has lasted.
 pub(super) fn gap_alarm(summaries: &[GroupSummary], now_ms: u64) -> Option<String> {
     let has_longer_ttls = |summary: &GroupSummary| {
         let state = &summary.state;
@@ -54,8 +54,8 @@ pub(super) fn gap_alarm(summaries: &[GroupSummary], now_ms: u64) -> Option<Strin
         state.expiring > 0 && age_ms.is_some_and(|age_ms| age_ms < GAP_REPORTED_MS)
     };
 
-    let text = "all nodes restarted with clocks that disagreed or were behind, so the time for which \
-                they were stopped did not count: earlier TTLs are longer by about that time";
+    let text = "all nodes restarted with clocks in doubt, or a leader was paused with its clocks, so \
+                that stop did not count: earlier TTLs are longer by about its duration";
     summaries.iter().any(has_longer_ttls).then(|| text.to_owned())
 }
 

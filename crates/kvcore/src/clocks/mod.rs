@@ -3,10 +3,12 @@
 //! - Durations are measured on the cluster's [timeline], which only monotonic clocks advance.
 //! - Absolute times are translated by the cluster's wall time, which only a majority of the nodes'
 //!   wall clocks can change ([`votes`]).
+//! - A node that was paused with its clocks catches up, and its earlier readings are suspect ([`pauses`]).
 //!
 //! Before feature level 18 there is no timeline, and durations follow the wall time too.
 
 mod own;
+mod pauses;
 mod peers;
 mod published;
 mod timeline;
@@ -44,7 +46,7 @@ const PRECISE_SAMPLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// period. The wall time therefore jumps forward only after this time.
 const FORWARD_STEP_DELAY: Duration = Duration::from_secs(60);
 /// The time has shifted when it has moved by more than this against the monotonic clock.
-const SHIFT_MS: u128 = 250;
+const SHIFT_MS: u64 = 250;
 /// Every node may start a timeline when the whole cluster starts, but only the first few get used.
 const OTHER_TIMELINES_MAX: usize = 64;
 
@@ -112,6 +114,21 @@ pub(crate) struct Standing {
     pub is_replicated: bool,
 }
 
+/// The latest times in a node's replicas.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LoggedTimes {
+    pub wall_ms: u64,
+    /// On any timeline.
+    pub timeline_ms: u64,
+}
+
+/// The node that has put a reading of the timeline into an entry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TimeSource {
+    Local,
+    Peer(NodeId),
+}
+
 /// How well a node knows the cluster's wall time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Certainty {
@@ -136,6 +153,8 @@ pub(crate) struct Clocks {
     certainty: Certainty,
     /// A wall time that has certainly passed, unless the clocks were ahead.
     recorded_ms: u64,
+    /// The latest time that an earlier timeline is known to have reached.
+    reached_ms: u64,
     /// Since when the node has known some peer's clock.
     in_contact_since: Option<Time>,
     /// Since when the node has led some partition.
@@ -145,6 +164,8 @@ pub(crate) struct Clocks {
     /// Whether the wall time may measure how long the cluster was stopped.
     is_wall_trusted: bool,
     timeline: Option<Timeline>,
+    /// The last local time at which a majority of all nodes was not ahead of this node.
+    confirmed_at: Option<Time>,
     /// The timelines that have met this node's, and have given way to it.
     other_timelines: BTreeMap<TimelineId, i128>,
     /// The last time that the node's previous process stored.
@@ -155,10 +176,9 @@ pub(crate) struct Clocks {
 }
 
 impl Clocks {
-    /// `logged_ms` is the latest wall time in the node's replicas.
     pub fn new(
         unix_ms: u64,
-        logged_ms: u64,
+        logged: LoggedTimes,
         checkpoint: Option<TimeCheckpoint>,
         now: Time,
     ) -> Self {
@@ -169,12 +189,14 @@ impl Clocks {
             wall_ahead_ms,
             offset_ms: 0,
             certainty: Certainty::OwnClock,
-            recorded_ms: logged_ms.max(checkpoint.map_or(0, |checkpoint| checkpoint.wall_ms)),
+            recorded_ms: logged.wall_ms.max(checkpoint.map_or(0, |it| it.wall_ms)),
+            reached_ms: logged.timeline_ms.max(checkpoint.map_or(0, |it| it.timeline_ms)),
             in_contact_since: None,
             leading_since: None,
             offered_since: None,
             is_wall_trusted: false,
             timeline: None,
+            confirmed_at: None,
             other_timelines: BTreeMap::new(),
             checkpoint,
             shifted_to: (wall_ahead_ms, None),
@@ -215,6 +237,10 @@ impl Clocks {
         let round_trip = peer.record(sample, own_ms, now);
 
         if let Some(theirs) = &sample.timeline {
+            if let Some(own) = self.timeline.as_ref().filter(|own| own.id() == theirs.id) {
+                peer.compare(sample, reading_at(own.ahead_ms(), now), round_trip.is_some());
+            }
+
             let waited = now.since(*self.offered_since.get_or_insert(now));
             let is_overdue = self.timeline.is_none() && waited >= PRECISE_SAMPLE_TIMEOUT;
             self.meet(theirs, round_trip.or(is_overdue.then_some(Duration::ZERO)), now);
@@ -267,11 +293,12 @@ impl Clocks {
         self.in_contact_since = since(is_in_contact, self.in_contact_since);
         self.recorded_ms = self.recorded_ms.max(standing.ring_activated_ms);
 
+        let mut has_news = self.follow_peers(standing.members / 2 + 1, now);
+
         let own_ahead_ms = ahead_of(self.own_ms(now), now);
         let clocks = self.peer_walls(now).chain([own_ahead_ms]).collect();
         let votes = Votes::new(clocks, standing.members);
 
-        let mut has_news = false;
         if standing.level < Level::CLUSTER_CLOCK {
             self.wall_ahead_ms = own_ahead_ms;
             self.certainty = Certainty::Provisional;
@@ -281,8 +308,6 @@ impl Clocks {
         }
 
         if let Some(timeline) = &mut self.timeline {
-            let id = timeline.id();
-            timeline.follow_peers(self.peers.values().filter_map(|peer| peer.time_on(id, now)));
             has_news |= timeline.follow_votes(&votes, now);
             self.wall_ahead_ms = timeline.wall_ahead_ms();
             self.offset_ms = timeline.offset_ms();
@@ -292,6 +317,28 @@ impl Clocks {
         self.is_wall_trusted = votes.confirm(self.wall_ahead_ms);
         self.note_shift();
         has_news
+    }
+
+    /// Brings the timeline in line with the peers'. Returns whether this node had to catch up.
+    fn follow_peers(&mut self, majority: usize, now: Time) -> bool {
+        let Some(timeline) = &mut self.timeline else { return false };
+
+        let confirmations = self.peers.values().filter_map(PeerClock::confirms_at);
+        let mut confirmations: Vec<Time> = confirmations.chain([now]).collect();
+        confirmations.sort_unstable();
+        let confirmed_at = confirmations.into_iter().nth_back(majority - 1);
+        if let Some(at) = confirmed_at.filter(|_| confirmed_at > self.confirmed_at) {
+            self.confirmed_at = confirmed_at;
+            timeline.confirm(at);
+        }
+
+        let id = timeline.id();
+        let times = self.peers.values().filter_map(|peer| peer.time_on(id, now));
+        let has_lagged = timeline.follow_peers(times, majority, now);
+        if has_lagged {
+            self.peers.values_mut().for_each(|peer| peer.forget_measurements(now));
+        }
+        has_lagged
     }
 
     /// Updates the wall time of a node without a timeline.
@@ -319,7 +366,7 @@ impl Clocks {
         let is_due = standing.level >= Level::TIMELINES && (votes.are_complete() || is_needed);
         if is_due {
             let id = TimelineId {
-                started_ms: self.wall_ms(now).max(self.recorded_ms),
+                started_ms: self.wall_ms(now).max(self.recorded_ms).max(self.reached_ms),
                 nonce: xxh3_64_with_seed(&standing.node.as_u128().to_le_bytes(), now.as_nanos()),
             };
             self.timeline = Some(Timeline::start(id, self.wall_ahead_ms, now));
@@ -346,10 +393,12 @@ impl Clocks {
         let timeline = self.timeline.as_ref().map(|it| (it.id(), it.ahead_ms()));
         let (wall_before_ms, timeline_before) = self.shifted_to;
         let has_timeline_shifted = match (timeline, timeline_before) {
-            (Some(it), Some(before)) => it.0 != before.0 || it.1.abs_diff(before.1) > SHIFT_MS,
+            (Some(it), Some(before)) => {
+                it.0 != before.0 || it.1.abs_diff(before.1) > SHIFT_MS.into()
+            }
             (it, before) => it != before,
         };
-        if has_timeline_shifted || self.wall_ahead_ms.abs_diff(wall_before_ms) > SHIFT_MS {
+        if has_timeline_shifted || self.wall_ahead_ms.abs_diff(wall_before_ms) > SHIFT_MS.into() {
             self.shifted_to = (self.wall_ahead_ms, timeline);
             self.shifts += 1;
         }
@@ -378,21 +427,41 @@ impl Clocks {
     pub fn cluster_time(&self, followed: Option<TimelineId>, now: Time) -> Option<ClusterTime> {
         let timeline = self.timeline.as_ref().filter(|_| self.is_settled())?;
         let followed_ahead_ms = followed.and_then(|id| self.other_timelines.get(&id));
-        let checkpoint = self.checkpoint.filter(|it| Some(it.timeline) == followed);
         Some(ClusterTime {
             timeline: timeline.id(),
             timeline_ms: reading_at(timeline.ahead_ms(), now),
             wall_ms: reading_at(timeline.wall_ahead_ms(), now),
             followed_ms: followed_ahead_ms.map(|ahead_ms| reading_at(*ahead_ms, now)),
-            stopped_after_ms: checkpoint.map(|it| it.timeline_ms),
+            stopped_after: self.checkpoint.filter(|it| Some(it.timeline) == followed),
             is_wall_trusted: self.is_wall_trusted,
         })
     }
 
+    /// Returns whether a majority of all nodes has shown that this node did not lag, at a time after `at`.
+    pub fn is_confirmed_after(&self, at: Time) -> bool {
+        self.confirmed_at > Some(at)
+    }
+
+    /// Returns by how much a reading of the current timeline has lagged, if its node may have been paused.
+    /// This node has first seen the reading at `seen_at`.
+    pub fn lag_ms(&self, reading_ms: u64, source: TimeSource, seen_at: Time) -> Option<u64> {
+        let timeline = self.timeline.as_ref()?;
+        let lag_ms = reading_at(timeline.ahead_ms(), seen_at).saturating_sub(reading_ms);
+        let has_lagged = match source {
+            TimeSource::Local => lag_ms > SHIFT_MS && timeline.may_have_lagged(reading_ms),
+            // A peer's entry has also taken some time to arrive.
+            TimeSource::Peer(node) => {
+                lag_ms > JITTER_MS
+                    && self.peers.get(&node)?.may_have_lagged(timeline.id(), reading_ms)
+            }
+        };
+        has_lagged.then_some(lag_ms)
+    }
+
     /// Returns the time to store for the node's next process.
     pub fn checkpoint(&self, now: Time) -> Option<TimeCheckpoint> {
-        let ClusterTime { timeline, timeline_ms, wall_ms, .. } = self.cluster_time(None, now)?;
-        Some(TimeCheckpoint { timeline, timeline_ms, wall_ms })
+        let timeline = self.timeline.as_ref().filter(|_| self.is_settled())?;
+        Some(timeline.checkpoint(now))
     }
 
     /// Returns the last time that the node's previous process stored.

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::pauses::PauseRecord;
 use super::timeline::{TimelineId, TimelineSample};
-use super::{JITTER_MS, ROUND, ahead_of, millis};
+use super::{JITTER_MS, ROUND, SHIFT_MS, ahead_of, millis};
 use crate::codec::Since;
 use crate::time::Time;
 
@@ -18,7 +19,7 @@ use crate::time::Time;
 const DELAY_MAX: Duration = Duration::from_millis(200);
 /// A link's round trip is the minimum of this many samples.
 const ROUND_TRIPS: usize = 8;
-/// After this much silence, a peer's clocks no longer count.
+/// After this much silence, a peer's wall clock no longer counts.
 const STALE_AFTER: Duration = Duration::from_secs(10);
 /// Covers rounding, and the slewing between two samples.
 const ROUNDING_MS: i128 = 5;
@@ -49,6 +50,13 @@ pub(super) struct PeerClock {
     wall: Option<(i128, Time)>,
     /// The peer's timeline, and the bounds of its time there.
     timeline: Option<(TimelineId, RangeInclusive<i128>)>,
+    /// Echoes of earlier heartbeats give no round trip, because the local clock may have stopped since.
+    measured_from: Time,
+    /// The last local time at which the peer is known not to have been ahead of this node.
+    confirms_at: Option<Time>,
+    /// The timeline that both nodes follow, and how far it is ahead of the peer's monotonic clock.
+    shared: Option<(TimelineId, i128)>,
+    pauses: PauseRecord,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -79,16 +87,22 @@ impl PeerClock {
             has_echo: sample.echoed != Time::ZERO,
             has_timeline: sample.timeline.is_some(),
         });
-        self.timeline = None;
+
+        // However long a sample has waited, the peer's time is not earlier.
+        self.timeline = sample
+            .timeline
+            .map(|theirs| (theirs.id, ahead_of(theirs.timeline_ms, now) - ROUNDING_MS..=i128::MAX));
         if sample.echoed == Time::ZERO {
             // The machine may have rebooted with another time.
             self.wall = None;
             return None;
         }
 
-        // An impossible echo refers to this machine's clock before a reboot.
+        // An impossible echo refers to this machine's clock before a reboot or a pause.
         let held = Duration::from_nanos(sample.held_ns);
-        if sample.echoed > now || held > now.since(sample.echoed) + ROUND {
+        if !(self.measured_from..=now).contains(&sample.echoed)
+            || held > now.since(sample.echoed) + ROUND
+        {
             return None;
         }
 
@@ -110,6 +124,44 @@ impl PeerClock {
         (is_prompt && millis(round_trip) <= JITTER_MS).then_some(round_trip)
     }
 
+    /// Records whether either node lags, after a sample of the timeline that both follow. `own_ms` is this
+    /// node's reading, and `is_precise` tells whether the sample has a short round trip.
+    pub fn compare(&mut self, sample: &ClockSample, own_ms: u64, is_precise: bool) {
+        let Some(TimelineSample { id, timeline_ms, .. }) = sample.timeline else { return };
+        let ahead_ms = ahead_of(timeline_ms, sample.sent);
+        match self.shared.replace((id, ahead_ms)).filter(|(before, _)| *before == id) {
+            None => self.pauses = PauseRecord::default(),
+            Some((_, before_ms)) if ahead_ms > before_ms + i128::from(SHIFT_MS) => {
+                self.pauses.note_catch_up(timeline_ms);
+            }
+            Some(_) => {}
+        }
+
+        if timeline_ms.saturating_add(SHIFT_MS) >= own_ms {
+            self.pauses.confirm(timeline_ms);
+        }
+        if is_precise && own_ms.saturating_add(SHIFT_MS) >= timeline_ms {
+            self.confirms_at = self.confirms_at.max(Some(sample.echoed));
+        }
+    }
+
+    pub fn confirms_at(&self) -> Option<Time> {
+        self.confirms_at
+    }
+
+    /// Returns whether the peer may have lagged when it took this reading of a timeline.
+    pub fn may_have_lagged(&self, id: TimelineId, reading_ms: u64) -> bool {
+        self.shared.is_some_and(|(shared, _)| shared == id)
+            && (self.pauses.precedes_catch_up(reading_ms) || self.pauses.is_unconfirmed(reading_ms))
+    }
+
+    /// Forgets what was measured with the local monotonic clock, after that has turned out to have stopped.
+    pub fn forget_measurements(&mut self, now: Time) {
+        self.wall = None;
+        self.timeline = None;
+        self.measured_from = now;
+    }
+
     /// Returns the peer's wall clock, if the peer is live.
     pub fn wall_ahead_ms(&self, now: Time) -> Option<i128> {
         let (ahead_ms, confirmed) = self.wall?;
@@ -118,7 +170,7 @@ impl PeerClock {
 
     /// Returns the bounds of the peer's time, if it is live and follows this timeline.
     pub fn time_on(&self, id: TimelineId, now: Time) -> Option<RangeInclusive<i128>> {
-        self.recent(STALE_AFTER, now)?;
+        self.recent(ROUND, now)?;
         self.timeline.clone().filter(|(theirs, _)| *theirs == id).map(|(_, bounds)| bounds)
     }
 

@@ -13,6 +13,8 @@ struct Machine {
     clocks: Option<Clocks>,
     wall_error_ms: i64,
     rate_per_mille: u64,
+    /// The time that the monotonic clock has missed. It is negative after a jump forward.
+    missed_ms: i64,
     /// Machines hear each other only within a network.
     network: u8,
 }
@@ -30,8 +32,13 @@ fn node(number: usize) -> NodeId {
 
 impl Machines {
     fn start(level: Level, errors_ms: &[i64]) -> Self {
-        let machine =
-            |_| Machine { clocks: None, wall_error_ms: 0, rate_per_mille: 1000, network: 0 };
+        let machine = |_| Machine {
+            clocks: None,
+            wall_error_ms: 0,
+            rate_per_mille: 1000,
+            missed_ms: 0,
+            network: 0,
+        };
         let machines = errors_ms.iter().map(machine).collect();
         let mut all = Self { machines, level, elapsed_ms: 0 };
         errors_ms.iter().enumerate().for_each(|(number, error_ms)| all.boot(number, *error_ms));
@@ -40,7 +47,8 @@ impl Machines {
     }
 
     fn now(&self, number: usize, later_ms: u64) -> Time {
-        let elapsed_ms = self.elapsed_ms + later_ms;
+        let missed_ms = self.machines[number].missed_ms;
+        let elapsed_ms = (self.elapsed_ms + later_ms).saturating_sub_signed(missed_ms);
         let micros = elapsed_ms * self.machines[number].rate_per_mille;
         Time::from_nanos((1_000_000_000 * (number as u64 + 1) + micros) * 1000)
     }
@@ -51,7 +59,8 @@ impl Machines {
 
     fn boot(&mut self, number: usize, wall_error_ms: i64) {
         self.machines[number].wall_error_ms = wall_error_ms;
-        let clocks = Clocks::new(self.wall_ms(number), 0, None, self.now(number, 0));
+        let clocks =
+            Clocks::new(self.wall_ms(number), LoggedTimes::default(), None, self.now(number, 0));
         self.machines[number].clocks = Some(clocks);
     }
 
@@ -76,6 +85,19 @@ impl Machines {
             let sender = |number| number as u64 * TICK_MS % HEARTBEAT_MS;
             let phase = self.elapsed_ms % HEARTBEAT_MS;
             (0..members).filter(|it| sender(*it) == phase).for_each(|it| self.send_heartbeats(it));
+        }
+    }
+
+    /// Pauses machines with their clocks.
+    fn pause(&mut self, numbers: &[usize], seconds: u64) {
+        let paused: Vec<_> = numbers.iter().map(|it| self.machines[*it].clocks.take()).collect();
+        self.run(seconds);
+
+        for (number, clocks) in numbers.iter().zip(paused) {
+            let machine = &mut self.machines[*number];
+            machine.clocks = clocks;
+            machine.missed_ms += 1000 * seconds.cast_signed();
+            machine.wall_error_ms -= 1000 * seconds.cast_signed();
         }
     }
 
@@ -183,6 +205,27 @@ fn one_fast_monotonic_clock_does_not_speed_up_the_timeline() {
     machines.machines[0].rate_per_mille = 1083;
     machines.run(600);
     machines.machines[0].clocks = None;
+    machines.check(0, 0);
+}
+
+#[test]
+fn a_paused_minority_catches_up_however_many_nodes_are_down() {
+    let cases: [(usize, &[usize], &[usize]); 4] =
+        [(3, &[0], &[]), (3, &[0], &[1]), (5, &[0, 1], &[]), (5, &[0, 1], &[2, 3])];
+    for (nodes, paused, down) in cases {
+        let mut machines = Machines::start(Level::TIMELINES, &vec![0; nodes]);
+        down.iter().for_each(|number| machines.machines[*number].clocks = None);
+        machines.pause(paused, 18);
+        machines.run(15);
+        machines.check(0, 0);
+    }
+}
+
+#[test]
+fn a_majority_outvotes_a_monotonic_clock_that_jumps_forward() {
+    let mut machines = Machines::start(Level::TIMELINES, &[0; 3]);
+    machines.machines[0].missed_ms = -HOUR_MS;
+    machines.run(3);
     machines.check(0, 0);
 }
 

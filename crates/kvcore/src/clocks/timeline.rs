@@ -5,6 +5,9 @@
 //! one clock with a wrong rate has no effect. Wall clocks cannot make it jump: when the wall time
 //! steps, only the timeline's offset changes.
 //!
+//! A timeline never starts before a time that its node has recorded. So a positive offset means that the
+//! wall clocks are behind what they have shown before, even across a stop of all nodes.
+//!
 //! Parts of a cluster that start apart have different timelines. When they meet, the lowest ID wins.
 
 use std::ops::RangeInclusive;
@@ -12,8 +15,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::pauses::PauseRecord;
 use super::votes::Votes;
-use super::{FORWARD_STEP_DELAY, JITTER_MS, ROUND, ahead_of, millis, reading_at};
+use super::{FORWARD_STEP_DELAY, JITTER_MS, ROUND, SHIFT_MS, ahead_of, millis, reading_at};
 use crate::time::Time;
 
 /// A timeline moves toward the wall clocks by one millisecond in this time, which is the 500 ppm at
@@ -57,6 +61,7 @@ pub struct TimelineSample {
 pub struct TimeCheckpoint {
     pub timeline: TimelineId,
     pub timeline_ms: u64,
+    /// Includes a step forward that the cluster has not accepted yet.
     pub wall_ms: u64,
 }
 
@@ -68,8 +73,8 @@ pub(crate) struct ClusterTime {
     pub wall_ms: u64,
     /// The time on the timeline that the partition has followed so far, if this node has met it.
     pub followed_ms: Option<u64>,
-    /// A time that the partition's timeline reached before this node restarted.
-    pub stopped_after_ms: Option<u64>,
+    /// The last reading of the partition's timeline that this node stored before it restarted.
+    pub stopped_after: Option<TimeCheckpoint>,
     /// Whether the wall time may measure how long the cluster was stopped.
     pub is_wall_trusted: bool,
 }
@@ -79,23 +84,32 @@ pub(super) struct Timeline {
     id: TimelineId,
     ahead_ms: i128,
     offset: WallOffset,
-    /// Since when a majority of the wall clocks has contradicted the offset.
-    disputed_since: Option<Time>,
+    /// The offset that a majority of the wall clocks calls for instead, and since when they differ.
+    disputed: Option<(i64, Time)>,
     /// The previous offset, and when it was replaced.
     previous: Option<(i64, Time)>,
     slewed_at: Time,
+    pauses: PauseRecord,
 }
 
 impl Timeline {
-    pub fn start(id: TimelineId, ahead_ms: i128, now: Time) -> Self {
-        let offset = WallOffset::default();
-        Self { id, ahead_ms, offset, disputed_since: None, previous: None, slewed_at: now }
+    /// Starts a timeline at the wall time, or at the time in its ID if the wall time is behind that.
+    pub fn start(id: TimelineId, wall_ahead_ms: i128, now: Time) -> Self {
+        let behind_ms = ahead_of(id.started_ms, now) - wall_ahead_ms;
+        let ahead_ms = if behind_ms > i128::from(JITTER_MS) { round_offset(behind_ms) } else { 0 };
+        let offset = WallOffset { ahead_ms, ..WallOffset::default() };
+        Self::new(id, wall_ahead_ms + i128::from(ahead_ms), offset, now)
+    }
+
+    fn new(id: TimelineId, ahead_ms: i128, offset: WallOffset, now: Time) -> Self {
+        let pauses = PauseRecord::default();
+        Self { id, ahead_ms, offset, disputed: None, previous: None, slewed_at: now, pauses }
     }
 
     /// Returns a peer's timeline.
     pub fn received(sample: &TimelineSample, round_trip: Duration, now: Time) -> Self {
         let ahead_ms = ahead_of(sample.timeline_ms, now) + i128::from(millis(round_trip / 2));
-        Self { offset: sample.offset, ..Self::start(sample.id, ahead_ms, now) }
+        Self::new(sample.id, ahead_ms, sample.offset, now)
     }
 
     pub fn id(&self) -> TimelineId {
@@ -119,6 +133,27 @@ impl Timeline {
         TimelineSample { id: self.id, timeline_ms, offset: self.offset }
     }
 
+    /// Returns the time to store for the node's next process.
+    pub fn checkpoint(&self, now: Time) -> TimeCheckpoint {
+        let offset_ms = self.offset.ahead_ms;
+        let offset_ms = self.disputed.map_or(offset_ms, |(wanted_ms, _)| wanted_ms.min(offset_ms));
+        TimeCheckpoint {
+            timeline: self.id,
+            timeline_ms: reading_at(self.ahead_ms, now),
+            wall_ms: reading_at(self.ahead_ms - i128::from(offset_ms), now),
+        }
+    }
+
+    /// Records that this node did not lag at an earlier time.
+    pub fn confirm(&mut self, at: Time) {
+        self.pauses.confirm(reading_at(self.ahead_ms, at));
+    }
+
+    /// Returns whether this node may have lagged when it took a reading.
+    pub fn may_have_lagged(&self, reading_ms: u64) -> bool {
+        self.pauses.precedes_catch_up(reading_ms)
+    }
+
     pub fn merge_offset(&mut self, sample: &TimelineSample, now: Time) {
         if sample.offset > self.offset {
             self.set_offset(sample.offset, now);
@@ -128,20 +163,38 @@ impl Timeline {
     fn set_offset(&mut self, offset: WallOffset, now: Time) {
         if offset.version != self.offset.version {
             self.previous = Some((self.offset.ahead_ms, now));
-            self.disputed_since = None;
+            self.disputed = None;
         }
         self.offset = offset;
     }
 
-    /// Moves to the median of all nodes' times, or to the earlier of two middle times.
+    /// Moves to the median of all nodes' times, or to the earlier of two middle times. Nodes that are far
+    /// behind have been paused, and count only if they are a `majority` of the cluster. Returns whether this
+    /// node had to catch up.
     ///
     /// A peer counts with the time within its bounds that is nearest to this node's. Errors of
     /// measurement therefore never add up to a drift.
-    pub fn follow_peers(&mut self, peers: impl Iterator<Item = RangeInclusive<i128>>) {
+    pub fn follow_peers(
+        &mut self,
+        peers: impl Iterator<Item = RangeInclusive<i128>>,
+        majority: usize,
+        now: Time,
+    ) -> bool {
         let nearest = peers.map(|bounds| self.ahead_ms.clamp(*bounds.start(), *bounds.end()));
         let mut times: Vec<i128> = nearest.chain([self.ahead_ms]).collect();
         times.sort_unstable();
-        self.ahead_ms = times[(times.len() - 1) / 2];
+
+        let latest_ms = times[times.len() - 1];
+        let paused = times.partition_point(|it| it + i128::from(JITTER_MS) < latest_ms);
+        let times = if paused < majority { &times[paused..] } else { &times[..] };
+        let median_ms = times[(times.len() - 1) / 2];
+
+        let has_lagged = median_ms > self.ahead_ms + i128::from(SHIFT_MS);
+        self.ahead_ms = median_ms;
+        if has_lagged {
+            self.pauses.note_catch_up(reading_at(median_ms, now));
+        }
+        has_lagged
     }
 
     /// Follows the wall clocks: their drift by slewing, and a step by a new offset. Returns whether the
@@ -150,7 +203,7 @@ impl Timeline {
         let wall_ahead_ms = votes.correct(self.wall_ahead_ms());
         let error_ms = wall_ahead_ms - self.wall_ahead_ms();
         if error_ms.unsigned_abs() <= u128::from(JITTER_MS) {
-            self.disputed_since = None;
+            self.disputed = None;
             self.offset.is_confirmed |= votes.are_decisive();
             if now.since(self.slewed_at) >= SLEW_INTERVAL {
                 self.slewed_at = now;
@@ -159,10 +212,10 @@ impl Timeline {
             return false;
         }
 
-        let units = (self.ahead_ms - wall_ahead_ms + OFFSET_UNIT_MS / 2).div_euclid(OFFSET_UNIT_MS);
-        let ahead_ms = i64::try_from(units * OFFSET_UNIT_MS).unwrap_or(i64::MAX);
-        let disputed_for = now.since(*self.disputed_since.get_or_insert(now));
-        if disputed_for < self.delay_of_step_to(ahead_ms, now) {
+        let ahead_ms = round_offset(self.ahead_ms - wall_ahead_ms);
+        let since = self.disputed.map_or(now, |(_, since)| since);
+        self.disputed = Some((ahead_ms, since));
+        if now.since(since) < self.delay_of_step_to(ahead_ms, now) {
             return false;
         }
 
@@ -182,4 +235,9 @@ impl Timeline {
         let is_jump = is_forward && !is_return && !is_drift;
         if is_jump && self.offset.is_confirmed { FORWARD_STEP_DELAY } else { ROUND }
     }
+}
+
+fn round_offset(ahead_ms: i128) -> i64 {
+    let units = (ahead_ms + OFFSET_UNIT_MS / 2).div_euclid(OFFSET_UNIT_MS);
+    i64::try_from(units * OFFSET_UNIT_MS).unwrap_or(i64::MAX)
 }

@@ -12,6 +12,7 @@ use raft::{Config, INVALID_INDEX, ProgressState, RawNode, StateRole};
 
 use super::log::GroupLog;
 use super::turn::Turn;
+use super::write::clock::LastEntry;
 use crate::configuration::Configuration;
 use crate::event::Effect;
 use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Term};
@@ -42,6 +43,7 @@ pub(crate) struct RaftGroup {
     /// The last entry time that this replica proposed as leader, with the term and the local time
     /// of the proposal.
     pub(super) proposed_time: Option<(EntryTime, Term, Time)>,
+    pub(super) last_entry: LastEntry,
     health: DataHealth,
     /// The nodes of replicas that have sent messages but are not in the local configuration yet.
     senders: BTreeMap<ReplicaId, NodeId>,
@@ -148,6 +150,7 @@ impl RaftGroup {
             record_dirty: false,
             progress_dirty: false,
             proposed_time: None,
+            last_entry: LastEntry::default(),
             health,
             senders: BTreeMap::new(),
             alive_until: BTreeMap::new(),

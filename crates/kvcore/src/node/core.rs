@@ -99,7 +99,7 @@ impl<R> Core<R> {
         mut boot: Boot,
         effects: &mut Vec<Effect<R>>,
     ) -> Vec<Self> {
-        let clocks = Clocks::new(config.unix_ms, boot.logged_ms(), boot.time, config.now);
+        let clocks = Clocks::new(config.unix_ms, boot.logged_times(), boot.time, config.now);
         config.clock.publish(&clocks, config.now);
 
         let start = |(shard, gauges)| {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::record::{Record, RecordHead};
-use crate::clocks::{ClusterTime, JITTER_MS, TimelineId};
+use crate::clocks::{ClusterTime, JITTER_MS, TimeCheckpoint, TimelineId};
 
 /// Two timelines that both started from correct clocks differ by less than this.
 const SAME_TIME_MS: u64 = 250;
@@ -71,8 +71,8 @@ pub struct TimeBase {
     pub timeline: TimelineId,
     /// How far the partition's time is ahead of the timeline.
     pub ahead_ms: i64,
-    /// The partition's time at which it took up this timeline, if it could not tell how much time had
-    /// passed before. The TTLs that it had then are longer by that gap.
+    /// The partition's time at which it last left out a gap that it could not measure. The TTLs that it had
+    /// then are longer by that gap. It is 0 if the partition had none, but the wall clocks were behind.
     pub skipped_gap_at_ms: Option<u64>,
 }
 
@@ -87,14 +87,44 @@ pub struct EntryTime {
 }
 
 impl EntryTime {
+    /// Returns this time as a reading of its timeline.
+    pub(crate) fn timeline_ms(self) -> Option<u64> {
+        Some(self.clock_ms.saturating_sub_signed(self.base?.ahead_ms))
+    }
+
+    /// Returns whether this time is well ahead of a node's reading of the same timeline.
+    pub(crate) fn is_ahead_of(self, cluster: ClusterTime) -> bool {
+        self.base.is_some_and(|base| base.timeline == cluster.timeline)
+            && self.timeline_ms() > Some(cluster.timeline_ms.saturating_add(JITTER_MS))
+    }
+
+    /// Moves the base of a time that has lagged behind its timeline, so that the next time runs on from it.
+    pub(crate) fn lagging_by(self, lag_ms: u64) -> Self {
+        let base = self.base.map(|base| TimeBase {
+            timeline: base.timeline,
+            ahead_ms: base.ahead_ms.saturating_sub_unsigned(lag_ms),
+            skipped_gap_at_ms: (lag_ms > JITTER_MS)
+                .then_some(self.clock_ms)
+                .or(base.skipped_gap_at_ms),
+        });
+        Self { base, ..self }
+    }
+
     /// Returns the next entry time on the cluster's timeline. `has_deadlines` tells whether anything in
     /// the partition could end early.
     pub(crate) fn next(self, cluster: ClusterTime, has_deadlines: bool) -> Self {
         let (time_ms, skipped_gap_at_ms) = match self.base {
             Some(base) if base.timeline == cluster.timeline => {
-                (cluster.timeline_ms.saturating_add_signed(base.ahead_ms), base.skipped_gap_at_ms)
+                let time_ms = cluster.timeline_ms.saturating_add_signed(base.ahead_ms);
+                let skipped_at_ms = self.is_ahead_of(cluster).then_some(self.clock_ms);
+                (time_ms, skipped_at_ms.or(base.skipped_gap_at_ms))
             }
-            Some(_) | None => self.on_new_timeline(cluster, has_deadlines),
+            Some(_) | None => {
+                let (time_ms, skipped_at_ms) = self.on_new_timeline(cluster, has_deadlines);
+                let is_wall_behind =
+                    cluster.wall_ms.saturating_add(JITTER_MS) < cluster.timeline_ms;
+                (time_ms, skipped_at_ms.or(is_wall_behind.then_some(0)))
+            }
         };
 
         // Leaders differ a little, and the time then briefly stands still. Otherwise it must run on.
@@ -122,15 +152,34 @@ impl EntryTime {
             return (if keeps_offset { by_wall_ms } else { measured_ms }, base.skipped_gap_at_ms);
         }
 
-        // All nodes have stopped, and only wall clocks can tell for how long.
-        let stopped_ms = cluster.stopped_after_ms.map(|it| it.saturating_add_signed(base.ahead_ms));
+        // All nodes have stopped, and only wall clocks can tell for how long. If these were behind, they
+        // may have been corrected meanwhile.
+        let error_ms = self.wall_error_ms(base, cluster.stopped_after);
+        let by_wall_ms = by_wall_ms.saturating_sub(error_ms);
+        if !has_deadlines {
+            return (by_wall_ms, None);
+        }
+
+        let stopped_ms =
+            cluster.stopped_after.map(|it| it.timeline_ms.saturating_add_signed(base.ahead_ms));
         let known_ms = stopped_ms.unwrap_or(0).max(self.clock_ms);
         let is_plausible = by_wall_ms.saturating_add(JITTER_MS) >= known_ms;
-        if !has_deadlines || (cluster.is_wall_trusted && is_plausible) {
-            (by_wall_ms, None)
+        // An error that has appeared during an earlier stop is larger than it seems, by that downtime.
+        let is_error_known = error_ms == 0 || base.skipped_gap_at_ms.is_none();
+        if cluster.is_wall_trusted && is_plausible && is_error_known {
+            (by_wall_ms, (error_ms > 0).then_some(by_wall_ms))
         } else {
             (known_ms, Some(known_ms))
         }
+    }
+
+    /// Returns how far the wall time in this entry is known to be behind: behind the partition's time, behind
+    /// its timeline, or behind the wall clocks at the checkpoint.
+    fn wall_error_ms(self, base: TimeBase, checkpoint: Option<TimeCheckpoint>) -> u64 {
+        let offset_ms = self.ahead_ms.saturating_sub(base.ahead_ms);
+        let stored_offset_ms = checkpoint.map_or(0, |it| difference(it.timeline_ms, it.wall_ms));
+        let error_ms = self.ahead_ms.max(offset_ms.saturating_sub(stored_offset_ms.min(0)));
+        u64::try_from(error_ms).ok().filter(|error_ms| *error_ms > JITTER_MS).unwrap_or(0)
     }
 
     /// Returns the next entry time before feature level 18, given the current wall time. `elapsed_ms` is

@@ -71,6 +71,11 @@ impl PartitionState {
         self.advance_clock(clock_ms);
     }
 
+    /// Returns the time of the last applied entry.
+    pub(crate) fn entry_time(&self) -> EntryTime {
+        EntryTime { clock_ms: self.clock_ms, ahead_ms: self.offset.ahead_ms, base: self.time_base }
+    }
+
     /// Returns the partition's time as wall time, in Unix milliseconds.
     #[must_use]
     pub fn wall_ms(&self) -> u64 {

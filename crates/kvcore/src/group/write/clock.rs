@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use crate::clocks::JITTER_MS;
+use placement::NodeId;
+use raft::eraftpb::{EntryType, Message, MessageType};
+
+use crate::clocks::{JITTER_MS, TimeSource};
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::level::Level;
@@ -14,13 +17,49 @@ use crate::time::Time;
 /// would mistake a longer gap for a clock step.
 const TIME_ENTRY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
+/// How the last entry has reached a replica.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LastEntry {
+    seen_at: Time,
+    /// The leader that has read the entry's time, if this replica has seen the entry before its commit.
+    source: Option<TimeSource>,
+}
+
 impl RaftGroup {
+    pub fn note_proposed_time(&mut self, time: EntryTime, now: Time) {
+        self.proposed_time = Some((time, self.term(), now));
+        self.last_entry = LastEntry { seen_at: now, source: Some(TimeSource::Local) };
+    }
+
+    /// Records the entries in a message that is about to be stepped, if they will end the log.
+    pub fn note_received_entries(&mut self, from: NodeId, message: &Message, now: Time) {
+        if message.term < self.term().get() {
+            return;
+        }
+        if message.get_msg_type() == MessageType::MsgSnapshot {
+            self.last_entry = LastEntry { seen_at: now, source: None };
+        }
+
+        let log = &self.raw.raft.raft_log;
+        let Some(last) = message.entries.last() else { return };
+        let is_new = last.index > log.last_index() || !log.match_term(last.index, last.term);
+        if is_new && log.match_term(message.index, message.log_term) {
+            let has_time = last.get_entry_type() == EntryType::EntryNormal && !last.data.is_empty();
+            let is_proposal = has_time && last.term == message.term && last.index > message.commit;
+            let source = is_proposal.then_some(TimeSource::Peer(from));
+            self.last_entry = LastEntry { seen_at: now, source };
+        }
+    }
+
     /// Returns the time for the next entry, or `None` if the time is not known yet or the feature
     /// level is below 2.
     pub fn entry_time<R>(&self, turn: &Turn<'_, R>) -> Option<EntryTime> {
-        // An earlier leader's entries may still change the time base.
-        let has_latest_base = self.log().progress.applied.term == self.term();
-        self.current_time(turn).filter(|time| time.base.is_none() || has_latest_base)
+        self.current_time(turn).filter(|time| time.base.is_none() || self.has_latest_base())
+    }
+
+    /// Returns whether no earlier leader's entry can still change the time base.
+    fn has_latest_base(&self) -> bool {
+        self.log().progress.applied.term == self.term()
     }
 
     /// Returns whether records can expire, but this node has only its wall clock to go by. A clock that
@@ -46,8 +85,7 @@ impl RaftGroup {
         // the previous leader's.
         let has_timeline = turn.level >= Level::TIMELINES && !turn.faults.timeline_ignored();
         if has_timeline || last.base.is_some() {
-            let cluster = turn.clocks.cluster_time(last.base.map(|it| it.timeline), turn.now)?;
-            return Some(last.next(cluster, self.log().progress.state.has_deadlines()));
+            return self.time_on_timeline(last, turn);
         }
 
         let wall_ms = turn.clocks.is_settled().then(|| turn.clocks.wall_ms(turn.now))?;
@@ -55,6 +93,33 @@ impl RaftGroup {
             return Some(EntryTime { clock_ms: wall_ms, ..EntryTime::default() });
         }
         Some(last.next_by_wall(wall_ms, elapsed_ms))
+    }
+
+    fn time_on_timeline<R>(&self, last: EntryTime, turn: &Turn<'_, R>) -> Option<EntryTime> {
+        let followed = last.base.map(|base| base.timeline);
+        let cluster = turn.clocks.cluster_time(followed, turn.now)?;
+
+        // Unless its peers say otherwise, a node that is behind its log has missed a pause.
+        if last.is_ahead_of(cluster) && !turn.clocks.is_confirmed_after(self.last_entry.seen_at) {
+            return None;
+        }
+
+        let lag_ms = self.lag_ms(last, turn).filter(|_| followed == Some(cluster.timeline));
+        let last = lag_ms.map_or(last, |lag_ms| last.lagging_by(lag_ms));
+        Some(last.next(cluster, self.log().progress.state.has_deadlines()))
+    }
+
+    /// Returns by how much the last entry's time has lagged, if a leader may have written it after a pause.
+    /// Making up for that would end the entry's TTLs early.
+    fn lag_ms<R>(&self, last: EntryTime, turn: &Turn<'_, R>) -> Option<u64> {
+        let LastEntry { seen_at, source } = self.last_entry;
+        let lag_ms = turn.clocks.lag_ms(last.timeline_ms()?, source?, seen_at)?;
+
+        let progress = &self.log().progress;
+        let may_have_deadlines = progress.state.has_deadlines()
+            || progress.state.transactions.has_rows()
+            || progress.applied.index.get() < self.raw.raft.raft_log.last_index();
+        (self.is_leader() && self.has_latest_base() && may_have_deadlines).then_some(lag_ms)
     }
 
     /// Returns the latest entry time and, if this leader proposed that entry, when it did.
@@ -67,10 +132,7 @@ impl RaftGroup {
             {
                 (entry_time, Some(at))
             }
-            _ => {
-                let ahead_ms = state.offset.ahead_ms;
-                (EntryTime { clock_ms: state.clock_ms, ahead_ms, base: state.time_base }, None)
-            }
+            _ => (state.entry_time(), None),
         }
     }
 

@@ -260,8 +260,9 @@ impl<R> Proposer<R> {
 
             match raft.raw.propose(Vec::new(), data) {
                 Ok(()) => {
-                    raft.proposed_time =
-                        entry_time.map(|it| (it, raft.term(), turn.now)).or(raft.proposed_time);
+                    if let Some(entry_time) = entry_time {
+                        raft.note_proposed_time(entry_time, turn.now);
+                    }
                     self.note_proposal(raft, replies, turn.now);
                 }
                 Err(_) => {

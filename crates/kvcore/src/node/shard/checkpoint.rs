@@ -2,7 +2,7 @@
 //! all nodes with wrong clocks, its TTLs would otherwise start over from its last write.
 //!
 //! Each new timeline or offset is stored too, so that its [stamps](crate::stamp) can be renewed after a
-//! stop of all nodes.
+//! stop of all nodes, and a step of the wall clocks does not count as downtime.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ impl TimeCheckpoints {
 
         let ahead_ms = checkpoint.timeline_ms.wrapping_sub(checkpoint.wall_ms);
         let current = Some((checkpoint.timeline, ahead_ms));
-        let has_changed = turn.level >= Level::WRITE_STAMPS && self.stored != current;
+        let has_changed = self.stored != current;
         if !has_changed && turn.now < self.next {
             return;
         }

@@ -19,7 +19,7 @@ fn cluster(timeline: TimelineId, timeline_ms: u64, wall_ms: u64) -> ClusterTime 
         timeline_ms,
         wall_ms,
         followed_ms: None,
-        stopped_after_ms: None,
+        stopped_after: None,
         is_wall_trusted: true,
     }
 }
@@ -59,11 +59,38 @@ fn the_gap_after_a_stop_counts_only_if_the_wall_clocks_are_trusted() {
     assert_eq!(next(doubtful), (NOON, -HOUR.cast_signed(), true));
     assert_eq!(LAST.next(doubtful, false).ahead_ms, 0, "nothing can expire");
 
-    let was_idle = ClusterTime { stopped_after_ms: Some(NOON + 9000), ..doubtful };
+    let checkpoint =
+        TimeCheckpoint { timeline: OLD, timeline_ms: NOON + 9000, wall_ms: NOON + 9000 };
+    let was_idle = ClusterTime { stopped_after: Some(checkpoint), ..doubtful };
     assert_eq!(next(was_idle).0, NOON + 9000);
 
     let is_behind = cluster(NEW, NOON - HOUR, NOON - HOUR);
     assert_eq!(next(is_behind), (NOON, HOUR.cast_signed(), true));
+}
+
+#[test]
+fn a_step_back_before_a_stop_is_deducted_from_the_downtime() {
+    let set_back = LAST.next(cluster(OLD, NOON, NOON - HOUR), true);
+    let after = |gap_ms| set_back.next(cluster(NEW, NOON + gap_ms, NOON + gap_ms), true).clock_ms;
+    assert_eq!([after(0), after(DAY)], [NOON, NOON + DAY]);
+}
+
+#[test]
+fn no_downtime_counts_while_clocks_have_been_behind_since_an_earlier_stop() {
+    let third = TimelineId { started_ms: 3, nonce: 3 };
+    for has_deadlines in [true, false] {
+        let booted_behind = LAST.next(cluster(NEW, NOON, NOON - HOUR), has_deadlines);
+        let corrected = booted_behind.next(cluster(third, NOON + DAY, NOON + DAY), true);
+        assert_eq!(corrected.clock_ms, NOON);
+    }
+}
+
+#[test]
+fn an_offset_from_an_older_release_is_no_downtime() {
+    let hour = HOUR.cast_signed();
+    let base = TimeBase { timeline: OLD, ahead_ms: hour, skipped_gap_at_ms: Some(NOON) };
+    let booted_behind = EntryTime { clock_ms: NOON, ahead_ms: hour, base: Some(base) };
+    assert_eq!(booted_behind.next(cluster(NEW, NOON + 9000, NOON + 9000), true).clock_ms, NOON);
 }
 
 #[test]
