@@ -1,14 +1,31 @@
 //! Faults that outlast every timeout: machines that are paused with their clocks, and requests that wait
 //! for minutes.
 
+use std::ops::Range;
+
+use kvcore::{GroupId, Level};
+
 use super::clients::{Attempt, ClientOperation};
-use super::profile::MILLIS;
+use super::profile::{MILLIS, SECONDS, Setup};
 use super::report::Violation;
+use super::rng::Rng;
 use super::world::{SimEvent, World};
 
-/// The state of the faults that delay requests.
-#[derive(Debug, Default)]
+const PAUSE: Range<u64> = 300 * MILLIS..6 * SECONDS;
+/// How long after a pause the peers' messages arrive, if they are late.
+const LATENESS: Range<u64> = 10 * MILLIS..2 * SECONDS;
+/// Long enough for a resumed machine to catch up, so that only a minority lags.
+const PAUSE_INTERVAL: Range<u64> = 3 * SECONDS..6 * SECONDS;
+const REQUEST_DELAY: Range<u64> = SECONDS..150 * SECONDS;
+
+/// The state of these faults. They have their own random numbers, so that they do not change a seed's
+/// other faults.
+#[derive(Debug)]
 pub struct Delays {
+    rng: Rng,
+    next_pause: u64,
+    /// When the nemesis delays requests. Only some runs do, because they must wait for them.
+    requests_due: Option<u64>,
     requests: Option<RequestDelay>,
     /// When the last delayed request arrives.
     last_arrival: u64,
@@ -21,7 +38,48 @@ struct RequestDelay {
     delay: u64,
 }
 
+impl Delays {
+    #[must_use]
+    pub fn new(setup: &Setup) -> Self {
+        let mut rng = Rng::new(setup.seed ^ (0xde1a << 40));
+        let next_pause = rng.within(&PAUSE_INTERVAL);
+        let requests_due = rng.chance(400).then(|| rng.within(&(0..setup.profile.length / 2)));
+        Self { rng, next_pause, requests_due, requests: None, last_arrival: 0 }
+    }
+}
+
 impl World {
+    /// Injects the faults that are due. Earlier feature levels trust the clocks, and so do leases.
+    pub(super) fn inject_long_delays(&mut self) {
+        if !self.setup.has_long_delays || self.setup.level < Level::CONFIRMED_READS {
+            return;
+        }
+
+        // Only in these runs may a second wall clock be wrong.
+        let may_pause = self.wall_clocks.faults.are_random() && !self.setup.has_leases;
+        if may_pause && self.now >= self.delays.next_pause {
+            let node = self.draw_busy_node();
+            let rng = &mut self.delays.rng;
+            let length = rng.within(&PAUSE);
+            let lateness = if rng.chance(700) { rng.within(&LATENESS) } else { 0 };
+            self.delays.next_pause = self.now + length + lateness + rng.within(&PAUSE_INTERVAL);
+            self.pause_machine(node, length, lateness);
+        }
+
+        if self.delays.requests_due.take_if(|due| *due <= self.now).is_some() {
+            let node = self.draw_busy_node();
+            let delay = self.delays.rng.within(&REQUEST_DELAY);
+            self.delay_requests(node, SECONDS, delay);
+        }
+    }
+
+    /// Returns the leader of a random key, or else any node.
+    fn draw_busy_node(&mut self) -> usize {
+        let key = self.delays.rng.index(self.keys.len());
+        let any = self.delays.rng.index(self.nodes.len());
+        self.leader(GroupId::of_partition(self.keys[key].partition)).unwrap_or(any)
+    }
+
     /// Pauses a machine with its monotonic and wall clocks for `length`, as a hypervisor does. Its peers'
     /// messages arrive `lateness` after it has resumed, so it handles the waiting requests first. Its wall
     /// clock stays behind.

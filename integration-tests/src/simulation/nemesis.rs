@@ -92,6 +92,7 @@ impl World {
         }
         let wait = self.rng.within(&self.setup.profile.fault_interval);
         self.after(wait, SimEvent::Nemesis);
+        self.inject_long_delays();
         let weights = weights(&self.setup.profile.fault_weights);
         let total: u64 = weights.iter().map(|(weight, _)| weight).sum();
         if total == 0 {

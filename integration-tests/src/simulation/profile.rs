@@ -470,6 +470,8 @@ pub struct Setup {
     pub has_accounts: bool,
     /// Whether leaders serve reads under leases, which trusts the clocks. It needs level 19.
     pub has_leases: bool,
+    /// Whether the nemesis also injects [long delays](super::delays), where the cluster must tolerate them.
+    pub has_long_delays: bool,
     /// Set if every partition counts as large, whatever records it has.
     pub large: Option<LargePartitions>,
 }
@@ -511,6 +513,7 @@ impl Setup {
             has_rejoins: false,
             has_accounts: false,
             has_leases: seed % 3 == 2,
+            has_long_delays: false,
             large: None,
         }
     }

@@ -236,7 +236,7 @@ impl World {
             oracle: Oracle::new(&initial_state, setup.faults, setup.profile.has_wrong_rows()),
             transactions: Transactions::new(&setup),
             wall_clocks: WallClocks::new(&setup),
-            delays: Delays::default(),
+            delays: Delays::new(&setup),
             wiped_disks: Vec::new(),
             counters: Counters::default(),
             clients: Client::all(setup.profile.clients),

@@ -103,7 +103,8 @@ pub fn run_all(
 fn every_invariant_holds_in_every_profile() {
     let seeds = seeds(SEEDS);
     let count = seeds.end - seeds.start;
-    let (counters, failures) = run_all(seeds, Setup::of_seed, run);
+    let setup = |seed| Setup { has_long_delays: true, ..Setup::of_seed(seed) };
+    let (counters, failures) = run_all(seeds, setup, run);
     println!("{count} seeds covered:\n{counters}");
     for failure in &failures {
         println!("{failure}");
@@ -160,6 +161,8 @@ fn every_invariant_holds_in_every_profile() {
     // Each of these needs two things to meet within milliseconds, or is kept rare to save time.
     for (what, hits) in [
         ("locks recovered as committed", counters.locks_recovered_as_committed),
+        ("machines paused with their clocks", counters.machine_pauses),
+        ("writes that arrived after their stamps had expired", counters.late_writes),
         ("wounds", counters.wounds),
         ("renewals of locks", counters.lock_renewals),
         ("lost commits", counters.commits_lost),
