@@ -1,5 +1,7 @@
 //! Machines that boot with a wrong wall clock, which NTP may correct later.
 
+mod corrections;
+
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
