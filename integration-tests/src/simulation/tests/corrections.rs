@@ -4,11 +4,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use kvcore::partition::{
-    Action, Command, Condition, IdempotencyKey, Lifetime, Write, WriteOutcome,
+    Action, Command, Condition, IdempotencyKey, Lifetime, Write, WriteOutcome, WriteResult,
 };
 use kvcore::{Level, Reply};
 
 use super::test_cluster::{FOREVER, PARTITION, TestCluster, group, serving_leader};
+use crate::simulation::clients::{Request, Response};
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::wall_clocks::ClockFaults;
 use crate::simulation::{Profile, Setup};
@@ -236,6 +237,32 @@ fn a_pause_without_a_majority_extends_ttls_only_after_a_write_and_reports_that()
 }
 
 #[test]
+fn a_successor_leaves_out_the_pause_after_which_its_predecessor_has_written() {
+    for has_caught_up in [false, true] {
+        let mut locks = Locks::new(3, Level::NEWEST, SHORT_TTL);
+        let paused = locks.cluster.leader();
+        let dead = locks.cluster.followers()[0];
+        locks.cluster.world.kill(dead, FOREVER / 2);
+        locks.cluster.world.network.drop_node_heartbeats = Some(paused);
+        locks.cluster.world.pause_machine(paused, PAUSE, 0);
+        locks.cluster.run(PAUSE);
+        locks.take();
+
+        // The leader never replicates the entry that would move its partition's base.
+        locks.cluster.world.network.drop_appends = Some((paused, FOREVER));
+        if has_caught_up {
+            locks.cluster.world.network.drop_node_heartbeats = None;
+            locks.cluster.run(3 * SECONDS);
+        }
+        locks.cluster.world.kill(paused, FOREVER / 2);
+        locks.cluster.start(dead);
+
+        locks.check_expiry(&format!("has caught up: {has_caught_up}"), 0);
+        assert!(locks.reports_extension());
+    }
+}
+
+#[test]
 fn a_leader_that_has_missed_a_pause_does_not_hold_back_its_partitions_time() {
     let mut locks = Locks::new(3, Level::NEWEST, SHORT_TTL);
     let paused = locks.cluster.leader();
@@ -310,30 +337,44 @@ fn downtime_counts_again_after_a_correction() {
     );
 }
 
-/// Stops a busy cluster twice, and lets its clocks be an hour behind in between.
-fn clients_with_corrected_clocks(seed: u64, downtime: u64) -> TestCluster {
-    let profile = Profile { clients: 12, think_time: MILLIS..4 * MILLIS, ..Profile::calm() };
-    let mut cluster = TestCluster::with(Setup { profile, keys: 12, ..Setup::scripted(seed) });
+/// Stops a busy cluster twice, and lets its clocks be an hour behind in between. Returns it with the time of
+/// the second stop. It is at the last level whose writes have no stamps.
+fn clients_with_corrected_clocks(clients: usize, downtime: u64) -> (TestCluster, u64) {
+    let profile = Profile { clients, think_time: 20 * MILLIS..60 * MILLIS, ..Profile::calm() };
+    let setup = Setup { profile, keys: 12, level: Level::TIMELINES, ..Setup::scripted(1) };
+    let mut cluster = TestCluster::with(setup);
     cluster.world.wall_clocks.faults = ClockFaults::Scripted;
+
+    let mut stopped_at = 0;
     for error_ms in [-HOUR_MS, 0] {
+        // The writes that are logged meanwhile are committed after the restart.
+        (0..3).for_each(|node| cluster.world.stall(node, 100 * MILLIS));
+        cluster.run(100 * MILLIS - 1);
+
+        stopped_at = cluster.world.now;
         for node in 0..3 {
             cluster.world.kill(node, downtime);
             cluster.world.nodes[node].wall_error_ms = error_ms;
         }
-        cluster.run(downtime + 2500 * MILLIS);
+        cluster.run(downtime + 3 * SECONDS);
     }
-    cluster
+    (cluster, stopped_at)
 }
 
 #[test]
 fn the_clients_ttls_outlast_a_correction() {
     // No client retries for this long.
-    clients_with_corrected_clocks(0, 2 * SECONDS).heal_and_check();
+    let (cluster, _) = clients_with_corrected_clocks(12, 2 * SECONDS);
+    cluster.heal_and_check();
 }
 
+/// The oracle detects a write that takes effect twice.
 #[test]
 fn the_clients_retries_apply_once_across_a_correction() {
-    for seed in [0, 24, 48] {
-        clients_with_corrected_clocks(seed, MILLIS).heal_and_check();
-    }
+    let (cluster, stopped_at) = clients_with_corrected_clocks(60, MILLIS);
+    let is_retried = |request: &Request| {
+        let is_put = matches!(request.response, Some(Response::Written(WriteResult::Put(_))));
+        is_put && request.invoked < stopped_at && request.returned > stopped_at + 100 * MILLIS
+    };
+    assert!(cluster.world.requests.iter().any(|it| it.has_idempotency_key && is_retried(it)));
 }
