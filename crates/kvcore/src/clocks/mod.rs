@@ -126,7 +126,12 @@ pub(crate) struct LoggedTimes {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum TimeSource {
     Local,
-    Peer(NodeId),
+    /// A peer, whose entry has arrived at this reading of this node's timeline.
+    Peer {
+        node: NodeId,
+        timeline: TimelineId,
+        arrived_ms: u64,
+    },
 }
 
 /// How well a node knows the cluster's wall time.
@@ -442,20 +447,30 @@ impl Clocks {
         self.confirmed_at > Some(at)
     }
 
+    /// Returns the source of an entry that arrives now.
+    pub fn peer_source(&self, node: NodeId, now: Time) -> Option<TimeSource> {
+        let timeline = self.timeline.as_ref()?;
+        let arrived_ms = reading_at(timeline.ahead_ms(), now);
+        Some(TimeSource::Peer { node, timeline: timeline.id(), arrived_ms })
+    }
+
     /// Returns by how much a reading of the current timeline has lagged, if its node may have been paused.
     /// This node has first seen the reading at `seen_at`.
     pub fn lag_ms(&self, reading_ms: u64, source: TimeSource, seen_at: Time) -> Option<u64> {
-        let timeline = self.timeline.as_ref()?;
-        let lag_ms = reading_at(timeline.ahead_ms(), seen_at).saturating_sub(reading_ms);
-        let has_lagged = match source {
-            TimeSource::Local => lag_ms > SHIFT_MS && timeline.may_have_lagged(reading_ms),
-            // A peer's entry has also taken some time to arrive.
-            TimeSource::Peer(node) => {
-                lag_ms > JITTER_MS
-                    && self.peers.get(&node)?.may_have_lagged(timeline.id(), reading_ms)
+        let own = self.timeline.as_ref()?;
+        match source {
+            TimeSource::Local => {
+                let lag_ms = reading_at(own.ahead_ms(), seen_at).saturating_sub(reading_ms);
+                (lag_ms > SHIFT_MS && own.may_have_lagged(reading_ms)).then_some(lag_ms)
             }
-        };
-        has_lagged.then_some(lag_ms)
+            TimeSource::Peer { node, timeline, arrived_ms } => {
+                // This includes the entry's way here, so it gets a larger tolerance.
+                let lag_ms = arrived_ms.saturating_sub(reading_ms);
+                let is_late = lag_ms > JITTER_MS && timeline == own.id();
+                (is_late && self.peers.get(&node)?.may_have_lagged(timeline, reading_ms))
+                    .then_some(lag_ms)
+            }
+        }
     }
 
     /// Returns the time to store for the node's next process.

@@ -176,6 +176,10 @@ impl Pause {
         let mut locks = Locks::new(self.nodes, Level::NEWEST, SHORT_TTL);
         let replicas = [vec![locks.cluster.leader()], locks.cluster.followers()].concat();
         locks.take();
+        if self.dead == Some(0) {
+            // Nothing confirms this leader's time after its last write, and a successor is paused.
+            locks.cluster.world.kill(replicas[0], FOREVER / 2);
+        }
         locks.cluster.run(2 * SECONDS);
 
         if let Some(rank) = self.dead {
@@ -222,6 +226,7 @@ fn a_pause_without_a_majority_extends_ttls_only_after_a_write_and_reports_that()
         Pause::all(3, &[0], Some(2)),
         Pause::all(3, &[1], Some(2)),
         Pause::all(3, &[1], Some(0)),
+        Pause::all(3, &[2], Some(0)),
         Pause::all(5, &[0], Some(1)),
         Pause::all(5, &[0, 1], None),
         Pause::all(5, &[1, 2], None),

@@ -57,7 +57,7 @@ impl<R> Replica<R> {
             // The leader resends the entries, and this replica catches up later.
             drop_entries(&mut message);
         }
-        self.raft.note_received_entries(from, &message, turn.now);
+        self.raft.note_received_entries(from, &message, turn);
         let is_urgent = self.freshness.awaits_entries();
         self.deferral.defer(&self.raft, &mut message, (contents, is_urgent), turn.now);
 

@@ -32,7 +32,13 @@ impl RaftGroup {
     }
 
     /// Records the entries in a message that is about to be stepped, if they will end the log.
-    pub fn note_received_entries(&mut self, from: NodeId, message: &Message, now: Time) {
+    pub fn note_received_entries<R>(
+        &mut self,
+        from: NodeId,
+        message: &Message,
+        turn: &Turn<'_, R>,
+    ) {
+        let now = turn.now;
         if message.term < self.term().get() {
             return;
         }
@@ -46,7 +52,7 @@ impl RaftGroup {
         if is_new && log.match_term(message.index, message.log_term) {
             let has_time = last.get_entry_type() == EntryType::EntryNormal && !last.data.is_empty();
             let is_proposal = has_time && last.term == message.term && last.index > message.commit;
-            let source = is_proposal.then_some(TimeSource::Peer(from));
+            let source = turn.clocks.peer_source(from, now).filter(|_| is_proposal);
             self.last_entry = LastEntry { seen_at: now, source };
         }
     }
