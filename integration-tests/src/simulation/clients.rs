@@ -304,7 +304,7 @@ impl World {
 
     /// Returns whether a retry comes after its idempotency window. Clients retry only briefly, so this needs
     /// the documented exception: during a stop of all nodes, their wall clocks have moved forward by more
-    /// than the error that the cluster had detected.
+    /// than the error that the cluster had detected. Stamps need no exception.
     fn has_window_ended_early(&mut self, node: usize, attempt: Attempt) -> bool {
         let Some(key) = self.idempotency_key_of(node, attempt) else { return false };
         let request = &mut self.requests[attempt.request];
@@ -313,7 +313,7 @@ impl World {
         let group = GroupId::of_partition(self.keys[request.key].partition);
         let corrected_ms = first_ms + self.oracle.detected_error_ms(group, request.invoked);
         let is_late = request.in_doubt && key.received_ms >= corrected_ms + key.window_ms;
-        is_late && self.is_time_lost()
+        is_late && self.is_time_lost() && !self.checks_stamps(node)
     }
 
     /// Builds the command for a write attempt. Returns `None` if the node's feature level does not
