@@ -100,6 +100,29 @@ async fn a_paused_machine_changes_no_ttl() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pause_beside_a_dead_node_extends_no_ttl_in_silence() -> anyhow::Result<()> {
+    let machines = Machines::start(3, 0).await?;
+    let before = machines.lock_batch("before").await?;
+    machines.cluster.node(2).kill()?;
+    hold(CONFIRMATION).await;
+
+    machines.pause_first(0).await?;
+    hold(CONFIRMATION).await;
+    machines.check_remaining(&before, Duration::ZERO).await?;
+
+    // The leader dates these writes before it has heard from its peer.
+    let waiting = machines.pause_first(KEYS).await?;
+    hold(CONFIRMATION).await;
+    let extension = waiting.acknowledged - before.requested;
+    if machines.check_remaining(&waiting, extension).await?
+        || machines.check_remaining(&before, extension).await?
+    {
+        machines.wait_output("status", &["earlier TTLs are longer"]).await?;
+    }
+    machines.cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clocks_that_are_corrected_during_a_stop_end_nothing_early() -> anyhow::Result<()> {
     let machines = Machines::start(3, 0).await?;
     let pay = async || {
