@@ -28,6 +28,7 @@ mod busy_drain;
 mod busy_moves;
 mod clock;
 mod compaction;
+mod confirmed_reads;
 mod corrupt_replicas;
 mod costs;
 mod damage_campaign;
