@@ -3,7 +3,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use kvcore::Faults;
+use kvcore::{Faults, Level};
 
 use crate::simulation::{Profile, Setup, run};
 
@@ -18,7 +18,9 @@ fn setup_without_transactions(seed: u64, faults: Faults) -> Setup {
         || faults.no_vote_rejection_after_restart
         || faults.tick_bursts
         || faults.no_lease_check;
-    let setup = Setup { has_leases, ..Setup::of_seed(seed) };
+    let setup = Setup::of_seed(seed);
+    let level = if has_leases { Level::NEWEST } else { setup.level };
+    let setup = Setup { has_leases, level, ..setup };
     Setup { profile: Profile { burst_interval: 0..0, ..setup.profile }, ..setup }
 }
 
@@ -60,13 +62,13 @@ fn a_lease_counted_from_the_receipt_is_noticed() {
 #[test]
 fn a_lease_after_an_aborted_transfer_is_noticed() {
     let faults = Faults { lease_after_aborted_transfer: true, ..Faults::NONE };
-    check(20, Some("handovers"), faults, "I2", "Read(");
+    check(8, Some("handovers"), faults, "I2", "Read(");
 }
 
 #[test]
 fn a_restarted_node_that_votes_immediately_is_noticed() {
     let faults = Faults { no_vote_rejection_after_restart: true, ..Faults::NONE };
-    check(45, Some("restarts"), faults, "I2", "Read(");
+    check(1089, Some("restarts"), faults, "I2", "Read(");
 }
 
 #[test]
@@ -84,7 +86,7 @@ fn a_batch_of_which_only_a_part_takes_effect_is_noticed() {
 #[test]
 fn a_value_that_comes_back_after_it_has_expired_is_noticed() {
     let faults = Faults { expiry_unlogged: true, ..Faults::NONE };
-    check(39, None, faults, "I2", "Read(None)");
+    check(25, None, faults, "I2", "Read(None)");
 }
 
 #[test]
@@ -108,13 +110,13 @@ fn a_follower_read_without_a_read_index_is_noticed() {
 #[test]
 fn a_watcher_that_misses_events_is_noticed() {
     let faults = Faults { events_incomplete: true, ..Faults::NONE };
-    check(24, None, faults, "I13", "is not delivered");
+    check(58, None, faults, "I13", "is not delivered");
 }
 
 #[test]
 fn a_burst_of_ticks_after_a_stall_is_noticed() {
     let faults = Faults { tick_bursts: true, ..Faults::NONE };
-    check(27, Some("sleepers"), faults, "I2", "Read(");
+    check(3, Some("sleepers"), faults, "I2", "Read(");
 }
 
 #[test]
@@ -126,7 +128,7 @@ fn an_applied_index_written_in_a_separate_batch_is_noticed() {
 #[test]
 fn a_leader_that_serves_from_outside_is_noticed() {
     let faults = Faults { leader_outside_serves: true, ..Faults::NONE };
-    check(18, Some("moves"), faults, "I8", "from outside");
+    check(30, Some("moves"), faults, "I8", "from outside");
 }
 
 #[test]
