@@ -56,7 +56,7 @@ async fn read_in_every_way(cluster: &Cluster, node: usize) -> anyhow::Result<Vec
         &["GETRANGE k 0 5"],
         &["MGET k {k}other"],
         &["MULTI", "GET k", "EXEC"],
-        &["EVAL return(redis.call('get',KEYS[1])) 1 k"],
+        &[r#"EVAL "return redis.call('get', KEYS[1])" 1 k"#],
     ];
     let address = cluster.node(node).redis_address()?;
     let over_redis = async |lines: &[&str]| {

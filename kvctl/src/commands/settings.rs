@@ -34,7 +34,7 @@ pub struct Args {
     enable_redis_databases: bool,
     /// Serve linearizable reads under a lease, which saves a round trip: on or off. Turn it on only if
     /// no machine is ever paused together with its clocks.
-    #[arg(long, value_parser = boolean, value_name = "on|off")]
+    #[arg(long, value_parser = boolean, value_name = "SWITCH")]
     read_leases: Option<bool>,
 }
 
