@@ -472,6 +472,9 @@ pub struct Setup {
     pub has_leases: bool,
     /// Whether the nemesis also injects [long delays](super::delays), where the cluster must tolerate them.
     pub has_long_delays: bool,
+    /// After this silence of its leader, a replica reports that it may be missing events. It is shorter than
+    /// on a real node, so that short faults reach it.
+    pub watch_silence_max: Duration,
     /// Set if every partition counts as large, whatever records it has.
     pub large: Option<LargePartitions>,
 }
@@ -514,6 +517,7 @@ impl Setup {
             has_accounts: false,
             has_leases: seed % 3 == 2,
             has_long_delays: false,
+            watch_silence_max: Duration::from_secs(1),
             large: None,
         }
     }

@@ -19,9 +19,6 @@ use super::profile::{MILLIS, SECONDS};
 use super::report::Violation;
 use super::world::{SimEvent, World};
 
-/// A replica reports that it may be missing events if its leader has been silent for longer than this.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
-
 const PREFIXES: [&str; 5] = ["", "", "key-", "key-1", "{journal}"];
 
 /// The watcher's own state, which outlasts its connections.
@@ -50,6 +47,7 @@ struct Received {
 /// A watcher's request, and the conditions under which it is served.
 #[derive(Clone, Debug)]
 pub(super) struct Connection {
+    pub silence_max: Duration,
     pub number: u64,
     pub scope: Scope,
     pub subscription: Subscription,
@@ -104,6 +102,7 @@ impl World {
             pool_bytes: usize::MAX,
             stalls_per_mille: 0,
             new_prefixes_per_mille: 0,
+            silence_max: self.setup.watch_silence_max,
         }
     }
 
@@ -221,7 +220,7 @@ impl World {
                 found.unserved.push(partition);
                 continue;
             }
-            if !gate.keeps_up(node.clock.local(self.now), SILENCE_MAX) {
+            if !gate.keeps_up(node.clock.local(self.now), self.setup.watch_silence_max) {
                 found.unserved.push(partition);
             }
 

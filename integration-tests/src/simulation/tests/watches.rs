@@ -1,6 +1,7 @@
 //! Watches while a node fails.
 
 use kvcore::partition::Command;
+use kvcore::watch::events::SILENCE_MAX;
 use kvcore::{GroupId, Level};
 
 use super::test_cluster::{PARTITION, TestCluster, group, serving_leader};
@@ -13,7 +14,13 @@ const NODES: usize = 4;
 
 #[test]
 fn a_watch_leaves_a_hung_node_while_watches_open_on_new_prefixes() {
-    let setup = Setup { initial_nodes: NODES, level: Level::NEWEST, ..Setup::scripted(1) };
+    // As on real nodes, the other replicas stay current through one election.
+    let setup = Setup {
+        initial_nodes: NODES,
+        level: Level::NEWEST,
+        watch_silence_max: SILENCE_MAX,
+        ..Setup::scripted(1)
+    };
     let mut cluster = TestCluster::with(setup);
     let hung = cluster.leader();
     let followers = cluster.followers();

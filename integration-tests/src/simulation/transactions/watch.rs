@@ -23,7 +23,7 @@ use placement::{NodeId, PartitionId};
 use super::router::{Call, Served};
 use super::tasks::Task;
 use crate::simulation::profile::MILLIS;
-use crate::simulation::watchers::{Connection, SILENCE_MAX};
+use crate::simulation::watchers::Connection;
 use crate::simulation::world::World;
 
 /// How long a partition retains events. It is short, so that a watcher that stays away loses them.
@@ -209,8 +209,9 @@ impl<'a> Stream<'a> {
         let prefix = &self.opening.subscription.prefix;
         self.feeds.due_report(|prefixes| _ = prefixes.insert(prefix), now);
 
+        let silence_max = self.connection.silence_max;
         let source = |partition, tried: (NodeId, &[NodeId])| {
-            let is_current = || task.gate(partition).is_ok_and(|it| it.keeps_up(now, SILENCE_MAX));
+            let is_current = || task.gate(partition).is_ok_and(|it| it.keeps_up(now, silence_max));
             poll_source(task, partition, tried, is_current)
         };
         for poll in self.feeds.due_polls(source, task.level(), now, limits) {
