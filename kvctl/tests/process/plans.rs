@@ -426,6 +426,7 @@ fn plan_actions_and_settings_are_sent_to_the_cluster() {
         "repair       after a node has been down for 10 min\n\
          membership   up to 3 voters in the membership service\n\
          scrub        all replicas are compared every 7 days\n\
+         reads        confirmed by a majority\n\
          redis        only database 0\n"
     ));
     fake.prints(&["settings", "--repair-after", "0", "--membership-voters", "5"]);
