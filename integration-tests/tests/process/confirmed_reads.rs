@@ -100,8 +100,8 @@ async fn a_leader_that_was_paused_with_its_clocks_serves_no_old_value() -> anyho
     cluster.node(paused).resume()?;
     let heal = async {
         wait_for("the old leader to step down", READY_DEADLINE, async || {
-            let leader = cluster.leader_of(paused, b"k").await.ok();
-            if leader == Some(paused) { Err("it leads".to_owned()) } else { Ok(()) }
+            let located = cluster.locate(paused, b"k").await.map_err(|it| it.to_string())?;
+            located.leader.map_or(Ok(()), |leader| Err(format!("{} leads", leader.name)))
         })
         .await?;
         links.heal();
