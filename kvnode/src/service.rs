@@ -22,7 +22,7 @@ use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
 use kvcore::listing::KeyRange;
 use kvcore::partition::transaction::CutId;
-use kvcore::partition::{Command, Record, RestoredRecord, WriteOutcome};
+use kvcore::partition::{Closure, Command, Record, RestoredRecord, WriteOutcome};
 use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
 use kvcore::stamp::{Stamp, TimelineTime};
@@ -122,6 +122,18 @@ pub trait KeyService: Debug + Send + Sync + 'static {
 
     /// Like [`KeyService::write`], but storage quotas do not apply.
     fn write_beyond_quotas(
+        &self,
+        command: Command,
+        stamp: Option<Stamp>,
+        options: RequestOptions,
+        ticket: &Ticket,
+    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
+        self.write(command, stamp, options, ticket)
+    }
+
+    /// Like [`KeyService::write_beyond_quotas`], for an admin who bypasses the cluster's closure. Atomic
+    /// batches cannot bypass it.
+    fn write_bypassing(
         &self,
         command: Command,
         stamp: Option<Stamp>,
@@ -456,6 +468,16 @@ pub trait AdminService: KeyService {
         millis: u64,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<Version>, RequestError>>;
+
+    /// Returns why the cluster rejects clients, if it does.
+    fn closure(&self) -> BoxFuture<'_, Option<Closure>>;
+
+    /// Closes all partitions to clients, or reopens them with `None`. Needs feature level 19.
+    fn set_closure(
+        &self,
+        closure: Option<Closure>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RequestError>>;
 
     /// Transfers the leadership of a partition. Returns once `to` is the leader.
     fn transfer(

@@ -269,6 +269,12 @@ table! {
         QuotaExceeded = "quota-exceeded", Warning, Ongoing, "quotas",
             "Writes under a key prefix are rejected, because it has reached its storage quota",
             "delete keys, or raise the quota", "quotas.md";
+        ClusterFilling = "cluster-filling", Warning, Ongoing, "writes",
+            "The cluster rejects clients until a restore or a mirror has filled it",
+            "finish the restore or the mirror", "closed-clusters.md";
+        ClusterRetired = "cluster-retired", Warning, Ongoing, "writes",
+            "The cluster rejects clients, because a mirror's destination has replaced it",
+            "use the destination", "closed-clusters.md";
     }
 }
 

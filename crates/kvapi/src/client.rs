@@ -29,6 +29,7 @@ mod activity;
 mod addresses;
 mod call;
 mod choice;
+mod closure;
 mod conflicts;
 mod contents;
 mod cuts;
@@ -256,6 +257,7 @@ pub struct WriteAnswer {
 pub struct Client {
     shared: Arc<Shared>,
     claim: Option<Claim>,
+    bypasses_closure: bool,
     pinned: Option<History>,
     deadline: Duration,
     multiplexes: bool,
@@ -316,6 +318,7 @@ impl Client {
         Self {
             shared: Arc::new(shared),
             claim: None,
+            bypasses_closure: false,
             pinned: None,
             deadline,
             multiplexes: true,
@@ -406,7 +409,12 @@ impl Client {
         self.pinned
     }
 
-    fn add_pin(&self, headers: &mut http::HeaderMap) {
+    /// Adds the headers that all requests of this handle have.
+    fn add_handle_headers(&self, headers: &mut http::HeaderMap) {
+        if self.bypasses_closure {
+            headers
+                .insert(crate::closure::KV_BYPASS_CLOSURE, http::HeaderValue::from_static("true"));
+        }
         headers.extend(self.pinned.map(|history| (crate::history::KV_CLUSTER, history.header())));
     }
 

@@ -19,6 +19,7 @@ pub mod bulk;
 pub mod changes;
 pub mod claim;
 pub mod client;
+pub mod closure;
 pub mod compaction;
 pub mod contents;
 pub mod cuts;

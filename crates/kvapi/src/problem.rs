@@ -160,7 +160,7 @@ problem_codes! {
     Internal = "internal",
     /// The feature needs a newer version, or an upgrade that is not finished.
     NotImplemented = "not-implemented",
-    /// The partition or the membership service has no leader with a quorum, or the key's replicas differ.
+    /// The partition or the membership service has no leader with a quorum, the key's replicas differ, or the cluster is being filled.
     NoLeader = "no-leader",
     /// A node needed for the request does not respond.
     NodeUnreachable = "node-unreachable",
@@ -169,7 +169,7 @@ problem_codes! {
     /// A queue or buffer is full, flow control is rejecting writes, or the request timed out waiting
     /// for a transaction or a backup.
     Overloaded = "overloaded",
-    /// The cluster is in read-only mode.
+    /// The cluster is in read-only mode, or is retired.
     ReadOnly = "read-only",
     /// The cluster is not bootstrapped yet.
     ClusterNotInitialised = "cluster-not-initialised",

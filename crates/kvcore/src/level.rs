@@ -262,6 +262,8 @@ impl Level {
     pub const CONFIRMED_READS: Self = Self(19);
     /// A write can carry the time of its first attempt, and then does not take effect late.
     pub const WRITE_STAMPS: Self = Self(19);
+    /// A cluster rejects clients while it is being filled, and after it was retired.
+    pub const CLOSURES: Self = Self(19);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::VERDICTS;

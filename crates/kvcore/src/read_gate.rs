@@ -14,7 +14,7 @@ use placement::PartitionId;
 use crate::configuration::Configuration;
 use crate::ids::{Generation, LogIndex, ReplicaId, Term};
 use crate::lock_gate::LockGate;
-use crate::partition::{ClockOffset, PartitionState, RangeSet};
+use crate::partition::{ClockOffset, Closure, PartitionState, RangeSet};
 use crate::quorum::{LeaderConfirmation, Quorum};
 use crate::rejection::Rejection;
 use crate::time::Time;
@@ -50,6 +50,8 @@ pub struct ReadGate {
     /// The fields of the [`RangeSet`] of disputed keys.
     disputed_mask: AtomicU64,
     partition_bits: AtomicU8,
+    /// 0 if the partition is open, 1 if it is filling, and 2 if it is retired.
+    closure: AtomicU8,
     /// The last generation that is known to be wrong, or 0.
     distrusted: AtomicU64,
     lease_unchecked: bool,
@@ -214,8 +216,28 @@ impl ReadGate {
         RangeSet { mask, partition_bits: self.partition_bits.load(Ordering::Relaxed) }
     }
 
-    /// Rejects a request for a disputed key.
+    /// Returns why the partition rejects clients, as of the last applied entry.
+    #[must_use]
+    pub fn closure(&self) -> Option<Closure> {
+        match self.closure.load(Ordering::Acquire) {
+            0 => None,
+            1 => Some(Closure::Filling),
+            _ => Some(Closure::Retired),
+        }
+    }
+
+    pub(crate) fn note_closure(&self, closure: Option<Closure>) {
+        // Load first, to avoid writing to a cache line that all readers share.
+        if self.closure() != closure {
+            self.closure.store(closure.map_or(0, |it| it as u8 + 1), Ordering::Release);
+        }
+    }
+
+    /// Rejects a read of a closed partition, or of a disputed key.
     pub fn check_key(&self, partition: PartitionId, key: &[u8]) -> Result<(), Rejection> {
+        if let Some(closure) = self.closure().filter(|closure| closure.rejects_read(key)) {
+            return Err(Rejection::Closed(closure));
+        }
         match self.disputed().contains(key) {
             true => Err(Rejection::Disputed { partition }),
             false => Ok(()),

@@ -12,6 +12,7 @@ use crate::codec::Since;
 use crate::flow::Limit;
 use crate::ids::ClusterId;
 use crate::overload::Overload;
+use crate::partition::Closure;
 use crate::stamp::StampRejection;
 
 /// Why a node did not serve a request. Every variant but [`Rejection::OutcomeUnknown`] means that
@@ -92,6 +93,9 @@ pub enum Rejection {
     /// level 19.
     #[error("the write's stamp is not valid")]
     Stamp(StampRejection),
+    /// The partition rejects clients' reads and writes. Since feature level 19.
+    #[error("the partition is {0}")]
+    Closed(Closure),
 }
 
 impl Rejection {

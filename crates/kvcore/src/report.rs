@@ -13,8 +13,8 @@ use crate::cluster::SurvivingReplica;
 use crate::codec::Since;
 use crate::group::{GroupSummary, Outpaced, Role};
 use crate::health::{Sickness, Stall};
-use crate::partition::ClockOffset;
 use crate::partition::Difference;
+use crate::partition::{ClockOffset, Closure};
 use crate::{Level, LogIndex, LogPosition, ReplicaId, Term};
 
 /// Appears in the reason why a node is [unreachable](NodeReport::unreachable) if a different node
@@ -262,6 +262,9 @@ pub struct RaftReport {
     /// Whether requests for some keys are rejected, because the replicas differ.
     #[serde(with = "Since::<19>")]
     pub has_disputed_keys: bool,
+    /// Why the replica rejects clients, if it does.
+    #[serde(with = "Since::<19>")]
+    pub closure: Option<Closure>,
 }
 
 impl RaftReport {
@@ -321,6 +324,7 @@ impl RaftReport {
             },
             needs_snapshot: summary.needs_snapshot.is_some(),
             has_disputed_keys: !summary.state.disputed().is_empty(),
+            closure: summary.state.closure,
         }
     }
 }

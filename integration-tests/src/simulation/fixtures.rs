@@ -70,6 +70,7 @@ pub fn bootstrap_cluster(setup: &Setup) -> Arc<ClusterState> {
         vnodes_per_node: 4,
         policy: TokenPolicy::Balanced,
         election_timeout_ms: None,
+        is_filling: false,
     };
     let created_ms = EPOCH_MS - ring_age_ms(setup);
     let state = accepted.map_or_else(

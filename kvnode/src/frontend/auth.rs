@@ -125,6 +125,10 @@ impl Caller {
         ))
     }
 
+    pub fn is_admin(&self) -> bool {
+        self.require(Permission::Admin).is_ok()
+    }
+
     /// Checks a permission again against the current view. The token may have been revoked or have
     /// expired since the request started.
     pub fn is_still_allowed(&self, frontend: &Frontend, permission: Permission<'_>) -> bool {

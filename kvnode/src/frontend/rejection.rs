@@ -9,6 +9,7 @@ use kvadmin::view::View;
 use kvapi::problem::{Outcome, Retry};
 use kvapi::{Problem, ProblemCode};
 use kvcore::Overload;
+use kvcore::partition::Closure;
 use metrics::{Counter, counter};
 
 use super::reading::BodyError;
@@ -101,6 +102,13 @@ pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
         RequestError::Disputed { partition } => {
             let problem = problem(ProblemCode::NoLeader).with_partition(partition);
             Problem { title: "The replicas differ".to_owned(), ..problem }.with_hint("kvctl status")
+        }
+        RequestError::Closed(closure) => {
+            let problem = match closure {
+                Closure::Filling => Problem::cluster_filling(detail),
+                Closure::Retired => Problem::cluster_retired(detail),
+            };
+            problem.with_hint(status::closure::next_step(closure))
         }
         RequestError::NoClusterLeader => {
             let voters = view.map(plans::group0_voter_names).unwrap_or_default();

@@ -400,6 +400,7 @@ fn rejection(error: RequestError) -> Rejection {
         | RequestError::TimedOut
         | RequestError::Contended => Rejection::DeadlineExceeded,
         RequestError::Disputed { partition } => Rejection::Disputed { partition },
+        RequestError::Closed(closure) => Rejection::Closed(closure),
         RequestError::DiskFull => Rejection::DiskFull,
         RequestError::ReadOnly { until_ms } => Rejection::ReadOnly { until_ms },
         RequestError::Storage { reason } => Rejection::Storage { reason },

@@ -19,7 +19,7 @@ use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
 use kvcore::listing::KeyRange;
 use kvcore::partition::transaction::CutId;
-use kvcore::partition::{Command, Record, RestoredRecord, WriteOutcome};
+use kvcore::partition::{Closure, Command, Record, RestoredRecord, WriteOutcome};
 use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
 use kvcore::stamp::{Stamp, TimelineTime};
@@ -122,6 +122,20 @@ impl KeyService for NodeService {
         Box::pin(async move {
             self.node.limiter().admit_command(&command)?;
             router.write_stamped(command, stamp, options).await
+        })
+    }
+
+    fn write_bypassing(
+        &self,
+        command: Command,
+        stamp: Option<Stamp>,
+        options: RequestOptions,
+        ticket: &Ticket,
+    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
+        let router = self.node.router().with_ticket(ticket);
+        Box::pin(async move {
+            self.node.limiter().admit_command(&command)?;
+            router.write_bypassing(command, stamp, options).await
         })
     }
 
@@ -446,6 +460,18 @@ impl AdminService for NodeService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<Version>, RequestError>> {
         Box::pin(async move { self.node.router().set_read_only(millis, deadline).await })
+    }
+
+    fn closure(&self) -> BoxFuture<'_, Option<Closure>> {
+        Box::pin(self.node.router.closure())
+    }
+
+    fn set_closure(
+        &self,
+        closure: Option<Closure>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(self.node.router.set_closure(closure, deadline))
     }
 
     fn node_info(&self, with_replicas: bool) -> BoxFuture<'_, NodeInfo> {

@@ -82,6 +82,7 @@ fn options() -> BootstrapOptions {
         vnodes_per_node: 16,
         policy: TokenPolicy::Balanced,
         election_timeout_ms: None,
+        is_filling: false,
     }
 }
 

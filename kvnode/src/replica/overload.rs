@@ -88,8 +88,10 @@ impl LocalStore {
                 Command::Restore { records, above: _ } => {
                     Ok(records.iter().any(|record| is_misplaced(&record.key)))
                 }
-                Command::SetReadOnly { .. } | Command::StopRecording => Ok(false),
-                Command::Series(_) => {
+                Command::SetReadOnly { .. } | Command::SetClosure(_) | Command::StopRecording => {
+                    Ok(false)
+                }
+                Command::Series(_) | Command::Bypass(_) => {
                     Ok(key.is_none() || command.keys().any(|key| is_misplaced(key)))
                 }
                 Command::Transaction(step) => {

@@ -98,6 +98,11 @@ impl LocalStore {
                 return Ok(ScanResult { unserved: scope.unserved, ..ScanResult::default() });
             }
 
+            let closure = scope.led.iter().find_map(|led| led.replica.gate.closure());
+            if let Some(closure) = closure.filter(|_| !range.bypasses_closure) {
+                return Err(Rejection::Closed(closure));
+            }
+
             // A key that is missing from a disputed range could have any name.
             if let Some(led) = scope.led.iter().find(|led| !led.replica.gate.disputed().is_empty())
             {

@@ -47,7 +47,7 @@ pub(crate) fn check_command(
                 && !writes.iter().any(has_other_tag);
             Ok(first.filter(|_| is_valid))
         }
-        Command::Series(writes) => {
+        Command::Series(writes) | Command::Bypass(writes) => {
             for write in writes {
                 check_write(write, value_bytes_max)?;
             }
@@ -73,6 +73,7 @@ pub(crate) fn check_command(
         | Command::StopRecording
         | Command::TrimEvents
         | Command::SetReadOnly { .. }
+        | Command::SetClosure(_)
         | Command::Truncate { .. }
         | Command::Verify
         | Command::Scrub

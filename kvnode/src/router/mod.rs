@@ -6,6 +6,7 @@
 
 mod backup;
 mod changes;
+mod closure;
 mod coalesce;
 mod conflicts;
 pub mod contents;

@@ -94,6 +94,7 @@ impl Router {
                 metrics::counter!("ringkv_stamp_rejections_total").increment(1);
                 RequestError::Stamp(rejection)
             }
+            RouteError::Rejected(Rejection::Closed(closure)) => RequestError::Closed(closure),
             RouteError::Rejected(Rejection::DiskFull) => RequestError::DiskFull,
             RouteError::Rejected(Rejection::ReadOnly { until_ms }) => {
                 RequestError::ReadOnly { until_ms }

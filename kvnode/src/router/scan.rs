@@ -376,6 +376,7 @@ impl Router {
             Ok(Err(Rejection::Disputed { partition })) => {
                 return Err(RequestError::Disputed { partition });
             }
+            Ok(Err(Rejection::Closed(closure))) => return Err(RequestError::Closed(closure)),
             Ok(Err(Rejection::Overloaded(cause))) => return Err(RequestError::Overloaded(cause)),
             Err(CallError::NotSent(NotSent::Overloaded)) => {
                 return Err(RequestError::Overloaded(Overload::PeerQueue));

@@ -1,7 +1,7 @@
 //! Request errors: why a request failed, and whether it took effect.
 
 use kvcore::Overload;
-use kvcore::partition::Limits;
+use kvcore::partition::{Closure, Limits};
 use kvcore::stamp::StampRejection;
 use kvcore::transaction::StepError;
 use kvcore::transaction::driver::CallError;
@@ -114,6 +114,9 @@ pub enum RequestError {
          operator chooses between them"
     )]
     Disputed { partition: PartitionId },
+    /// The cluster is being filled, or is retired.
+    #[error("{}", describe_closure(*.0))]
+    Closed(Closure),
     /// The write's stamp has expired, is in the future, or is from another timeline.
     #[error("the write's stamp is not valid")]
     Stamp(StampRejection),
@@ -149,6 +152,7 @@ impl RequestError {
             | Self::QuotaExceeded(_)
             | Self::ContentTypeTooLong { .. }
             | Self::Disputed { .. }
+            | Self::Closed(_)
             | Self::Stamp(_)
             | Self::DiskFull
             | Self::ReadOnly { .. }
@@ -164,6 +168,15 @@ fn describe_lock(partition: PartitionId, is_overdue: bool) -> String {
             "a key in partition {partition} is locked by a transaction whose outcome is not known yet"
         ),
         false => format!("timed out waiting for transactions or a backup in partition {partition}"),
+    }
+}
+
+fn describe_closure(closure: Closure) -> &'static str {
+    match closure {
+        Closure::Filling => {
+            "the cluster is being filled, and opens once its restore or mirror is complete"
+        }
+        Closure::Retired => "the cluster is retired, because its data has moved to another cluster",
     }
 }
 
@@ -209,6 +222,7 @@ impl CallError for RequestError {
             | Self::QuotaExceeded(_)
             | Self::ContentTypeTooLong { .. }
             | Self::Disputed { .. }
+            | Self::Closed(_)
             | Self::Stamp(_)
             | Self::DiskFull
             | Self::ReadOnly { .. }

@@ -10,9 +10,11 @@
 //! - `follow` sends the feeds' requests, and `catch_up` those for the events that a watcher has missed.
 //! - `values` caches the values that `fetch` reads and `field` encodes.
 //! - `budget` divides the memory, `watchers` evicts, and `window` bounds what connections buffer.
+//! - `closure` ends the watches when the cluster closes.
 
 mod budget;
 mod catch_up;
+mod closure;
 mod fetch;
 mod field;
 mod follow;
@@ -110,6 +112,7 @@ struct State {
     watchers: BTreeMap<u64, Arc<Watcher>>,
     last_watcher_id: u64,
     is_following: bool,
+    is_checking_closure: bool,
     is_stopped: bool,
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::{timeout, timeout_at};
 
 use super::watcher::Watcher;
-use super::{Progress, ScopeGuard, Shared, WatchError, WatchHandle, Watches, follow};
+use super::{Progress, ScopeGuard, Shared, WatchError, WatchHandle, Watches, closure, follow};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 
@@ -41,6 +41,12 @@ impl Watches {
     ) -> Result<WatchHandle, WatchError> {
         let shared = &self.shared;
         let view = shared.router.view().ok_or(RequestError::NotInitialised)?;
+        if !subscription.bypasses_closure
+            && let Some(closure) = shared.router.closure().await
+        {
+            return Err(RequestError::Closed(closure).into());
+        }
+
         let scope = Scope::of(view.ring.partition_bits(), &subscription.prefix);
         let history = History::of(&view.state);
         let opening = Opening::new((scope, history), subscription, from, clock::now());
@@ -140,6 +146,7 @@ impl Shared {
             tokio::spawn(follow::follow(Arc::clone(self)));
         }
 
+        let bypasses_closure = opening.subscription.bypasses_closure;
         let node = (self.router.store().node, &self.budget.for_queues());
         let now = clock::now();
         let registered = state.feeds.register(opening, node, now, self.limits());
@@ -148,7 +155,12 @@ impl Shared {
                 state.trim_cursors(&self.budget, now);
             }
 
-            let watcher = Arc::new(Watcher::new(opening.scope, queue));
+            if !bypasses_closure && !state.is_checking_closure {
+                state.is_checking_closure = true;
+                tokio::spawn(closure::end_watches_on_closure(Arc::clone(self)));
+            }
+
+            let watcher = Arc::new(Watcher::new(opening.scope, queue, bypasses_closure));
             state.last_watcher_id += 1;
             let id = state.last_watcher_id;
             state.watchers.insert(id, Arc::clone(&watcher));

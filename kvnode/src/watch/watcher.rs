@@ -12,13 +12,14 @@ pub(super) type Queue = kvcore::watch::Queue<Pool>;
 #[derive(Debug)]
 pub(super) struct Watcher {
     pub scope: Scope,
+    pub bypasses_closure: bool,
     queue: Mutex<Queue>,
     woken: Notify,
 }
 
 impl Watcher {
-    pub fn new(scope: Scope, queue: Queue) -> Self {
-        Self { scope, queue: Mutex::new(queue), woken: Notify::new() }
+    pub fn new(scope: Scope, queue: Queue, bypasses_closure: bool) -> Self {
+        Self { scope, bypasses_closure, queue: Mutex::new(queue), woken: Notify::new() }
     }
 
     /// Locks the queue. Use [`Watcher::update`] for a change that must wake the watcher.

@@ -11,12 +11,14 @@ use kvcore::Level;
 use kvcore::cluster::returned_node;
 use kvcore::decisions::links::{Links, witness};
 use kvcore::health::Sickness;
+use kvcore::partition::Closure;
 use kvcore::report::Reports;
 use migration::{Move, Obstacle, Phase, Plan, PlanKind, Stage};
 use placement::{Change, NodeId};
 
 use self::growth::grow;
 use self::outages::{confirm_logs, discard_unreadable, restart};
+use super::closure::{self, ClosedPartitions};
 use super::health_summary::{has_full_disk, is_down};
 use super::plans::{grace_ends_at, name_of, unfinished, with_names};
 use super::preconditions::{can_remove, can_roll_back, must_join_again};
@@ -81,6 +83,9 @@ pub fn next_step(
     let enable_writes =
         |_| "the cluster is read-only: `kvctl read-only off` enables writes".to_owned();
 
+    let closure = ClosedPartitions::find(reports).map(|closed| closed.closure);
+    let reopen = |state| (closure == Some(state)).then(|| closure::next_step(state).to_owned());
+
     let kept_store = alarm(AlarmKind::DamagedStoreKept.code());
     let outpaced = alarm(AlarmKind::ReplicaOutpaced.code());
 
@@ -100,6 +105,7 @@ pub fn next_step(
         .or_else(|| (availability.partitions_electing > 0).then(elect))
         .or_else(|| free_space(nodes))
         .or_else(|| alarm_advice(nodes, AlarmKind::HistoryDiffers.code()))
+        .or_else(|| reopen(Closure::Retired))
         .or_else(|| read_only_partitions(view, reports).next().map(enable_writes))
         .or(outpaced)
         .or_else(|| alarm(AlarmKind::MoveStalled.code()))
@@ -110,6 +116,8 @@ pub fn next_step(
         .or_else(|| alarms.iter().find(|alarm| alarm.severity == Severity::Critical).map(action))
         .or_else(|| fix_clock(&alarms))
         .or_else(|| end_maintenance(view))
+        // A mirror can run for days, so it must not hide the steps above.
+        .or_else(|| reopen(Closure::Filling))
         .or_else(|| grow(view, nodes, &view.ring.redundancy(), reports))
         .or_else(|| has_evicted_owners.then(refill))
         .or_else(|| find_crash_cause(view, reports))

@@ -6,6 +6,7 @@
 pub mod advice;
 pub mod alarms;
 pub mod balance;
+pub mod closure;
 pub mod downtime;
 pub mod draft;
 mod duration;
@@ -198,7 +199,9 @@ pub fn status(
     let plan = plans::unfinished(view);
     let read_only_until_ms = read_only_partitions(view, reports).max();
     let timing = timing::timing(view, reports);
-    if read_only_until_ms.is_some() {
+    if let Some(closed) = closure::ClosedPartitions::find(reports) {
+        availability.now.push_str(&format!("; {}", closed.summary()));
+    } else if read_only_until_ms.is_some() {
         let count = read_only_partitions(view, reports).count();
         let all = state.ring.partition_bits().count() as usize;
         let scope = if count + partitions.without_leader as usize >= all {

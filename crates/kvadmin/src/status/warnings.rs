@@ -8,8 +8,10 @@ use kvapi::warnings::Warning;
 use kvapi::words::{bytes, printable};
 use kvcore::Level;
 use kvcore::cluster::{AccessToken, ClusterState, Quota};
+use kvcore::partition::Closure;
 use kvcore::report::Reports;
 
+use super::closure::ClosedPartitions;
 use super::health_summary::runs_old_release;
 use super::plans::{name_of, with_names};
 use super::words::{all_of, sorted};
@@ -33,6 +35,8 @@ pub fn find(view: &View, reports: &Reports, now_ms: u64) -> Vec<Warning> {
 
     let state = &view.state;
     let by_kind = [
+        (WarningKind::ClusterFilling, closed(reports, Closure::Filling)),
+        (WarningKind::ClusterRetired, closed(reports, Closure::Retired)),
         (WarningKind::UnsafeMaintenance, Vec::from_iter(unsafe_maintenance(view))),
         (WarningKind::NodeAbsent, absent_nodes(view, reports, now_ms)),
         (WarningKind::SuspiciousZone, zones::suspicious(view)),
@@ -81,6 +85,11 @@ fn shortened(mut texts: Vec<String>, more: &str) -> Vec<String> {
         texts.push(format!("{count} {more}"));
     }
     texts
+}
+
+fn closed(reports: &Reports, closure: Closure) -> Vec<String> {
+    let closed = ClosedPartitions::find(reports).filter(|closed| closed.closure == closure);
+    Vec::from_iter(closed.map(ClosedPartitions::warning))
 }
 
 fn absent_nodes(view: &View, reports: &Reports, now_ms: u64) -> Vec<String> {

@@ -149,6 +149,11 @@ impl Client {
                             self.renew_stamp(write, node, (problem, &headers), &mut state)?
                         }
                         Verdict::Retry(problem, action) => {
+                            if problem.is_cluster_closed()
+                                && let Some(cache) = &self.shared.near
+                            {
+                                cache.clear();
+                            }
                             state.is_unknown |= call.effect == Effect::IdempotentWrite
                                 && problem.outcome == Outcome::Unknown;
                             let wait = self.prepare_retry(call, node, &problem, action, &mut state);
@@ -194,7 +199,7 @@ impl Client {
         let mut request = build_request(call, choice, routes);
         timeouts.set_header(request.headers_mut(), timeouts.began);
         request.headers_mut().extend(self.claim.map(|claim| (KV_CLAIM, claim.header())));
-        self.add_pin(request.headers_mut());
+        self.add_handle_headers(request.headers_mut());
         if let Some(write) = write {
             write.add_to(request.headers_mut(), &self.shared.timeline, timeouts.began);
         }

@@ -39,7 +39,7 @@ impl Client {
 
         let pool = self.shared.pools.get(address)?;
         pool.add_headers(request.headers_mut());
-        self.add_pin(request.headers_mut());
+        self.add_handle_headers(request.headers_mut());
         // Give the node 90% of the deadline, so that its error response arrives in time.
         let timeout_ms = u64::try_from(self.deadline.as_millis() * 9 / 10).unwrap_or(u64::MAX);
         request.headers_mut().insert(KV_TIMEOUT_MS, HeaderValue::from(timeout_ms.max(1)));

@@ -89,6 +89,11 @@ impl NearCache {
         }
     }
 
+    /// Drops all entries, because the cluster's data is no longer the truth.
+    pub fn clear(&self) {
+        self.entries.clear();
+    }
+
     /// Invalidates a key that this client has written. Responses that may predate the write are not
     /// cached afterward.
     pub fn invalidate(&self, key: &[u8], now: Instant) {

@@ -300,7 +300,7 @@ impl Client {
         let pool = self.shared.pools.get(authority)?;
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = Uri::from_static(RING_PATH);
-        self.add_pin(request.headers_mut());
+        self.add_handle_headers(request.headers_mut());
         // Asking for the time saves the first write a round trip.
         request.headers_mut().insert(KV_STAMP, STAMP_UNKNOWN);
         let silence = self.shared.options.read_attempt_timeout.min(self.deadline);

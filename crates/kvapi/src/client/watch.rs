@@ -427,7 +427,7 @@ impl Watcher {
             *request.method_mut() = call.method;
             *request.uri_mut() = call.uri;
             pool.add_headers(request.headers_mut());
-            self.client.add_pin(request.headers_mut());
+            self.client.add_handle_headers(request.headers_mut());
             request.headers_mut().insert(KV_PARTIAL_RESUME, HeaderValue::from_static("true"));
             request.headers_mut().insert(KV_PROGRESS_INTERVAL_MS, PROGRESS_INTERVAL_MS);
 

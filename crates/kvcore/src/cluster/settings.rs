@@ -66,6 +66,9 @@ pub struct ClusterSettings {
     /// Whether leaders serve linearizable reads under a lease, which trusts the monotonic clocks.
     #[serde(with = "Since::<19>")]
     pub read_leases: bool,
+    /// Whether the partitions' first replicas are created as filling. Their logs decide from then on.
+    #[serde(with = "Since::<19>")]
+    pub starts_filling: bool,
 }
 
 /// The transfer rate limit without a pacer: a fifth of what one core can send, checksum and
@@ -100,6 +103,7 @@ impl ClusterSettings {
             election_timeout_ms: None,
             redis_databases: false,
             read_leases: false,
+            starts_filling: false,
         }
     }
 

@@ -28,6 +28,8 @@ pub struct BootstrapOptions {
     pub policy: TokenPolicy,
     /// `None` means the default.
     pub election_timeout_ms: Option<u64>,
+    /// Whether the cluster rejects clients until it is reopened.
+    pub is_filling: bool,
 }
 
 /// A prospective initial node, as it described itself when queried.
@@ -263,6 +265,15 @@ pub fn initial_state(
         });
     }
 
+    let outdated = candidates.iter().find(|it| it.level < Level::CLOSURES);
+    if let Some(outdated) = outdated.filter(|_| options.is_filling) {
+        return Err(InitError::Rejected {
+            address: outdated.address.clone(),
+            cluster,
+            reason: "its version cannot create a filling cluster: upgrade it".to_owned(),
+        });
+    }
+
     let mut state = bootstrap_state(&BootstrapSpec {
         cluster,
         initial_nodes: candidates.iter().map(|it| it.registration.clone()).collect(),
@@ -274,6 +285,7 @@ pub fn initial_state(
         level: candidates.iter().map(|it| it.level).min().unwrap_or_default(),
     })?;
     state.settings.election_timeout_ms = options.election_timeout_ms;
+    state.settings.starts_filling = options.is_filling;
     state.settings.redis_databases = state.level >= Level::REDIS_DATABASES;
     Ok(state)
 }

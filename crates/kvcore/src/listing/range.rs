@@ -30,6 +30,9 @@ pub struct KeyRange {
     /// Whether a scan of only keys may return any version. Large values then need not be read.
     #[serde(with = "Since::<17>")]
     pub ignores_versions: bool,
+    /// Whether an admin's scan also reads closed partitions.
+    #[serde(with = "Since::<19>")]
+    pub bypasses_closure: bool,
 }
 
 /// An ascending [`KeyRange`] without an upper bound, as nodes below feature level 14 encode it.
@@ -74,9 +77,14 @@ impl KeyRange {
             keys_only,
             ignore_stuck_locks,
             ignores_versions,
+            bypasses_closure,
         } = self.clone();
         let forward = ForwardRange { prefix, after, keys_max, bytes_max, keys_only };
-        (before.is_none() && !reverse && !ignore_stuck_locks && !ignores_versions)
+        (before.is_none()
+            && !reverse
+            && !ignore_stuck_locks
+            && !ignores_versions
+            && !bypasses_closure)
             .then_some(forward)
     }
 

@@ -3,6 +3,7 @@
 
 use placement::key_tag;
 
+use super::closure::Closure;
 use super::command::{Command, RestoredRecord};
 use super::events::{self, Change};
 use super::execute::{execute, execute_batch, expire, store};
@@ -67,6 +68,10 @@ fn apply_command<R: Records>(
         }
     }
 
+    if let Some(closure) = state.closure.filter(|closure| closure.rejects_command(&command)) {
+        return Ok(WriteOutcome::Closed(closure));
+    }
+
     if let Some(until_ms) = state.read_only_until(state.clock_ms)
         && command.changes_keys()
     {
@@ -119,7 +124,7 @@ fn apply_command<R: Records>(
             };
             idempotency::apply(state, records, (row, writes), execute_batch)
         }
-        Command::Series(writes) => {
+        Command::Series(writes) | Command::Bypass(writes) => {
             // Each write may rewrite a large value, so stage the writes and store only the final
             // value.
             let mut staged = Staged::new(records);
@@ -163,6 +168,11 @@ fn apply_command<R: Records>(
                 millis => state.clock_ms.saturating_add(millis),
             };
 
+            // Earlier releases return to a mirror's source by ending its read-only mode.
+            if millis == 0 && state.closure == Some(Closure::Retired) {
+                state.closure = None;
+            }
+
             // The version and the event promise that no write follows them.
             if millis > 0 && state.transactions.writing_intents > 0 {
                 return Ok(WriteOutcome::ReadOnlyPending);
@@ -173,6 +183,11 @@ fn apply_command<R: Records>(
                 events::emit(state, records, Change::ReadOnly, &[]);
             }
             Ok(WriteOutcome::ReadOnlySet(version))
+        }
+        Command::SetClosure(closure) => {
+            state.closure = closure;
+            let is_pending = closure.is_some() && state.transactions.writing_intents > 0;
+            Ok(WriteOutcome::ClosureSet { is_pending })
         }
         Command::Transaction(step) => {
             transaction::apply(state, records, step).map(WriteOutcome::Transaction)

@@ -6,10 +6,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::clock::{EntryTime, TimeBase};
+use super::closure::Closure;
 use super::record::RecordHead;
 use super::transaction::TransactionCommand;
 use super::verdict::Verdict;
-use super::write::{Action, IdempotencyKey, Write, short_content_type};
+use super::write::{Action, IdempotencyKey, Lifetime, Write, short_content_type};
 use crate::codec::{self, DecodeError, Since};
 use crate::ids::{LogIndex, Version};
 use crate::level::Level;
@@ -149,12 +150,16 @@ pub enum Command {
         records: Vec<RestoredRecord>,
     },
     /// Rejects client writes for the next `millis` milliseconds. Zero makes the partition writable
-    /// again. Since feature level 5.
+    /// again, and so also reopens a retired partition. Since feature level 5.
     SetReadOnly { millis: u64 },
     /// A step of a transaction, or of a backup's cut. Since feature level 15.
     Transaction(TransactionCommand),
     /// Retains events only for as long as watches need them. Since feature level 17.
     StopRecording,
+    /// Closes the partition to clients, or reopens it with `None`. Since feature level 19.
+    SetClosure(Option<Closure>),
+    /// An admin's [`Command::Series`], which a closed partition does not reject. Since feature level 19.
+    Bypass(Vec<Write>),
 }
 
 /// A record from a backup.
@@ -178,7 +183,9 @@ impl Command {
         match self {
             Self::Put { key, .. } | Self::Delete { key, .. } => Some(key),
             Self::Write(write) => Some(&write.key),
-            Self::Batch(writes) | Self::Series(writes) => writes.first().map(|write| &write.key),
+            Self::Batch(writes) | Self::Series(writes) | Self::Bypass(writes) => {
+                writes.first().map(|write| &write.key)
+            }
             Self::Restore { records, above: _ } => records.first().map(|record| &record.key),
             Self::Transaction(step) => step.writes().first().map(|write| &write.key),
             Self::Truncate { .. }
@@ -190,6 +197,7 @@ impl Command {
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
+            | Self::SetClosure(_)
             | Self::SetReadOnly { .. } => None,
         }
     }
@@ -248,7 +256,7 @@ impl Command {
             }
             Self::Delete { key, .. } => OVERHEAD + key.len(),
             Self::Write(write) => OVERHEAD + write.size(),
-            Self::Batch(writes) | Self::Series(writes) => {
+            Self::Batch(writes) | Self::Series(writes) | Self::Bypass(writes) => {
                 OVERHEAD + writes.iter().map(Write::size).sum::<usize>()
             }
             Self::Expire { due } => OVERHEAD + due.iter().map(|row| 8 + row.len()).sum::<usize>(),
@@ -264,6 +272,7 @@ impl Command {
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
+            | Self::SetClosure(_)
             | Self::SetReadOnly { .. } => OVERHEAD,
         }
     }
@@ -274,7 +283,7 @@ impl Command {
         match self {
             Self::Transaction(step) => step.writes(),
             Self::Write(write) => std::slice::from_ref(write),
-            Self::Batch(writes) | Self::Series(writes) => writes,
+            Self::Batch(writes) | Self::Series(writes) | Self::Bypass(writes) => writes,
             Self::Put { .. }
             | Self::Delete { .. }
             | Self::Truncate { .. }
@@ -287,15 +296,31 @@ impl Command {
             | Self::StopRecording
             | Self::TrimEvents
             | Self::Restore { .. }
+            | Self::SetClosure(_)
             | Self::SetReadOnly { .. } => &[],
         }
+    }
+
+    /// Converts independent writes to a [`Command::Bypass`]. Returns other commands unchanged.
+    #[must_use]
+    pub fn into_bypass(self) -> Self {
+        let (key, action, condition) = match self {
+            Self::Put { key, value, content_type, condition } => {
+                (key, Action::Put { value, content_type, lifetime: Lifetime::Unlimited }, condition)
+            }
+            Self::Delete { key, condition } => (key, Action::Delete, condition),
+            Self::Write(write) => return Self::Bypass(vec![write]),
+            Self::Series(writes) => return Self::Bypass(writes),
+            other => return other,
+        };
+        Self::Bypass(vec![Write { key, action, condition, idempotency_key: None }])
     }
 
     /// Returns whether this is a series of writes to different keys. It must not wait for a lock on one
     /// of them, because the other writes would wait too.
     #[must_use]
     pub fn is_multi_key_series(&self) -> bool {
-        matches!(self, Self::Series(writes) if writes.iter().any(|write| write.key != writes[0].key))
+        matches!(self, Self::Series(writes) | Self::Bypass(writes) if writes.iter().any(|write| write.key != writes[0].key))
     }
 
     fn idempotency_keys(&self) -> impl Iterator<Item = &IdempotencyKey> {
@@ -314,7 +339,13 @@ impl Command {
             return step.is_idempotent();
         }
         self.is_deduplicated()
-            || matches!(self, Self::Restore { .. } | Self::SetReadOnly { .. } | Self::StopRecording)
+            || matches!(
+                self,
+                Self::Restore { .. }
+                    | Self::SetReadOnly { .. }
+                    | Self::SetClosure(_)
+                    | Self::StopRecording
+            )
     }
 
     /// Returns whether idempotency keys cover all the command's writes.
@@ -332,9 +363,11 @@ impl Command {
     pub fn changes_keys(&self) -> bool {
         match self {
             Self::Put { .. } | Self::Delete { .. } | Self::Restore { .. } => true,
-            Self::Write(_) | Self::Batch(_) | Self::Series(_) | Self::Transaction(_) => {
-                self.writes().iter().any(|write| write.action.changes_key())
-            }
+            Self::Write(_)
+            | Self::Batch(_)
+            | Self::Series(_)
+            | Self::Bypass(_)
+            | Self::Transaction(_) => self.writes().iter().any(|write| write.action.changes_key()),
             Self::Truncate { .. }
             | Self::Verify
             | Self::Scrub
@@ -344,6 +377,7 @@ impl Command {
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
+            | Self::SetClosure(_)
             | Self::SetReadOnly { .. } => false,
         }
     }
@@ -360,7 +394,7 @@ impl Command {
         match self {
             Self::Write(write) => write.limit_value(bytes_max),
             Self::Transaction(step) => step.limit_values(bytes_max),
-            Self::Batch(writes) | Self::Series(writes) => {
+            Self::Batch(writes) | Self::Series(writes) | Self::Bypass(writes) => {
                 writes.iter_mut().for_each(|write| write.limit_value(bytes_max));
             }
             Self::Put { .. }
@@ -375,6 +409,7 @@ impl Command {
             | Self::StopRecording
             | Self::TrimEvents
             | Self::Restore { .. }
+            | Self::SetClosure(_)
             | Self::SetReadOnly { .. } => {}
         }
     }
@@ -398,7 +433,7 @@ impl Command {
             Self::Transaction(step) => {
                 return step.idempotency_key_mut().into_iter().for_each(update);
             }
-            Self::Batch(writes) | Self::Series(writes) => &mut writes[..],
+            Self::Batch(writes) | Self::Series(writes) | Self::Bypass(writes) => &mut writes[..],
             Self::Put { .. }
             | Self::Delete { .. }
             | Self::Truncate { .. }
@@ -411,6 +446,7 @@ impl Command {
             | Self::StopRecording
             | Self::TrimEvents
             | Self::Restore { .. }
+            | Self::SetClosure(_)
             | Self::SetReadOnly { .. } => return,
         };
         writes.iter_mut().filter_map(|write| write.idempotency_key.as_mut()).for_each(update);
@@ -424,7 +460,7 @@ impl Command {
             Self::Put { .. } => Some(SpaceNeed::ForValues),
             Self::Delete { .. } => Some(SpaceNeed::ToFreeSpace),
             Self::Write(write) => Some(write.space_need()),
-            Self::Batch(writes) | Self::Series(writes) => {
+            Self::Batch(writes) | Self::Series(writes) | Self::Bypass(writes) => {
                 writes.iter().map(Write::space_need).max()
             }
             Self::Transaction(TransactionCommand::Hold { .. }) => Some(SpaceNeed::ToFreeSpace),
@@ -439,6 +475,7 @@ impl Command {
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
+            | Self::SetClosure(_)
             | Self::SetReadOnly { .. } => None,
         }
     }
@@ -463,12 +500,14 @@ impl Command {
             | Self::Write(_)
             | Self::Batch(_)
             | Self::Series(_)
+            | Self::Bypass(_)
             | Self::Expire { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
             | Self::Restore { .. }
+            | Self::SetClosure(_)
             | Self::SetReadOnly { .. } => true,
         }
     }
@@ -479,6 +518,7 @@ impl Command {
         let has_two_spellings =
             |idempotency_key: &IdempotencyKey| idempotency_key.as_sent() != idempotency_key.text;
         match self {
+            Self::SetClosure(_) | Self::Bypass(_) => Level::CLOSURES,
             _ if self.idempotency_keys().any(|key| key.valid_until_ms.is_some()) => {
                 Level::WRITE_STAMPS
             }

@@ -99,6 +99,9 @@ fn feed_state(hasher: &mut Xxh3, state: &PartitionState) {
     if let Some(disputed) = &state.dispute {
         hasher.update(&codec::encode(disputed));
     }
+    if let Some(closure) = &state.closure {
+        hasher.update(&codec::encode(closure));
+    }
 }
 
 /// The number of sub-ranges with their own checksums: enough to locate a difference, and few enough

@@ -8,6 +8,7 @@ mod apply;
 mod bounds;
 mod change_cursor;
 mod clock;
+mod closure;
 mod command;
 mod digest;
 mod event_budget;
@@ -34,6 +35,7 @@ pub use apply::apply;
 pub use bounds::{Bound, Bounds};
 pub use change_cursor::{ChangeCursor, Continuity};
 pub use clock::{ClockOffset, EntryTime, TimeBase};
+pub use closure::{Closure, MARKER_KEYS};
 pub use command::{Command, Condition, EntryPayload, Limits, RestoredRecord, SpaceNeed};
 pub use digest::{
     Digest, DigestBuilder, PartitionDigest, PartitionDigestBuilder, RangeSums, SUB_RANGES, SubRange,

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::closure::Closure;
 use super::transaction::{Blocker, TransactionOutcome};
 use super::verdict::Verdict;
 use super::write::{IdempotencyError, StoredResult, WriteResult};
@@ -77,6 +78,14 @@ pub enum WriteOutcome {
     /// Nothing changed, because the replicas may have different values of a key. Its client gets a
     /// rejection instead. Since feature level 19.
     Disputed,
+    /// Nothing changed, because the partition is closed. Its client gets a rejection instead. Since
+    /// feature level 19.
+    Closed(Closure),
+    /// The partition was closed or reopened. Since feature level 19.
+    ClosureSet {
+        /// Whether prepared transactions may still write. Resolve them, then repeat the command.
+        is_pending: bool,
+    },
 }
 
 /// The outcome of a command with one write, whichever encoding the command had.
@@ -123,6 +132,8 @@ impl WriteOutcome {
             | Self::Blocked(_)
             | Self::Transaction(_)
             | Self::Disputed
+            | Self::Closed(_)
+            | Self::ClosureSet { .. }
             | Self::ReadOnlyPending => None,
         }
     }

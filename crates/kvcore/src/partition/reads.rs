@@ -105,7 +105,9 @@ impl Forecast {
                 self.head_if(*condition != Condition::Always || self.keeps_events, key);
             }
             Command::Write(write) => self.single(write),
-            Command::Series(writes) => writes.iter().for_each(|write| self.single(write)),
+            Command::Series(writes) | Command::Bypass(writes) => {
+                writes.iter().for_each(|write| self.single(write))
+            }
             Command::Batch(writes) => {
                 if let Some(Write { key, idempotency_key: Some(idempotency_key), .. }) =
                     writes.first()
@@ -139,6 +141,7 @@ impl Forecast {
             | Command::Tick
             | Command::TrimEvents
             | Command::StopRecording
+            | Command::SetClosure(_)
             | Command::SetReadOnly { .. } => {}
         }
     }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::clock::{ClockOffset, EntryTime, TimeBase};
+use super::closure::Closure;
 use super::events::Events;
 use super::transaction::TransactionState;
 use super::verdict::RangeSet;
@@ -48,6 +49,9 @@ pub struct PartitionState {
     /// if a majority shows the right values.
     #[serde(with = "Since::<19>")]
     pub dispute: Option<RangeSet>,
+    /// Present while the partition rejects clients' reads and writes.
+    #[serde(with = "Since::<19>")]
+    pub closure: Option<Closure>,
 }
 
 impl PartitionState {

@@ -1,3 +1,4 @@
+mod closure;
 mod events;
 mod malformed;
 mod read_only;

@@ -379,6 +379,7 @@ impl<'a, N: Network, A: Ticket> Routing<'a, N, A> {
             | Rejection::Throttled(_)
             | Rejection::Locked { .. }
             | Rejection::Disputed { .. }
+            | Rejection::Closed(_)
             | Rejection::Stamp(_)
             | Rejection::DiskFull
             | Rejection::ReadOnly { .. }

@@ -58,6 +58,8 @@ pub struct Subscription {
     /// The maximum time between two freshness reports, if it is shorter than the interval between
     /// tokens.
     pub progress_interval: Option<Duration>,
+    /// Whether an admin's watch also runs while the cluster is closed.
+    pub bypasses_closure: bool,
 }
 
 impl Subscription {

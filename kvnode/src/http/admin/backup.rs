@@ -68,6 +68,7 @@ pub async fn contents(
     State(app): State<Arc<App>>,
     Deadline(deadline): Deadline,
     Params(params): Params<ContentsParams>,
+    caller: Caller,
     headers: HeaderMap,
     extensions: http::Extensions,
 ) -> Result<Response, ApiError> {
@@ -75,6 +76,7 @@ pub async fn contents(
     let partition = params.partition;
     require_partition(&view, partition)?;
     let cut = parse_cut(&headers)?;
+    super::closure::require_admin_if_closed(&app, &caller).await?;
 
     let contents_request = ContentsRequest {
         partition,
@@ -194,7 +196,7 @@ pub async fn restore(
             "invalid body: expected backup records and their trailer, as `GET` returns them",
         )
     })?;
-    crate::http::kv::claims::require(&app, &head.headers, deadline).await?;
+    crate::http::kv::claims::require(&app, &caller, &head.headers, deadline).await?;
     if records.is_empty() {
         app.admin().journal().log(
             Line::info("a restore or a mirror is writing into this cluster")

@@ -14,6 +14,7 @@ use kvcore::partition::transaction::CutId;
 use placement::PartitionId;
 
 use super::backup::{require_partition, streamed};
+use crate::frontend::auth::Caller;
 use crate::frontend::rejection::{ApiError, not_initialised, reject, request_rejection};
 use crate::http::kv::key_params::Binary;
 use crate::http::server::app::App;
@@ -34,11 +35,13 @@ pub async fn read_changes(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
+    caller: Caller,
     extensions: http::Extensions,
     Json(request): Json<ChangesRequest>,
 ) -> Result<Response, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
     app.require_level(Level::CONTINUOUS_BACKUPS, "a continuous backup")?;
+    super::closure::require_admin_if_closed(&app, &caller).await?;
 
     let malformed = |detail: &str| reject(ProblemCode::MalformedRequest, detail.to_owned());
     if request.partitions.len() > PARTITIONS_MAX {

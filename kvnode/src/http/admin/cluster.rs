@@ -207,19 +207,30 @@ pub async fn partitions(
     Ok(Json(describe_partitions(&view, &reports, replicas, cluster)))
 }
 
+/// Parameters of `POST /v1/admin/init`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct InitParams {
+    /// Reject clients from the start, until a restore or a mirror has filled the cluster.
+    #[serde(default)]
+    filling: bool,
+}
+
 /// Bootstrap the cluster.
 #[utoipa::path(
     post,
     path = INIT_PATH,
+    params(InitParams),
     request_body = InitRequest,
     responses((status = 200, description = "The cluster is bootstrapped", body = InitAnswer))
 )]
 pub async fn init(
     State(app): State<Arc<App>>,
-    _: Params<NoParams>,
+    Params(InitParams { filling }): Params<InitParams>,
     Json(request): Json<InitRequest>,
 ) -> Result<Json<InitAnswer>, ApiError> {
-    let options = bootstrap_options(&request)?;
+    let options = bootstrap_options(&request, filling)?;
     let bootstrapped = app.admin().init(request.founders, options).await.map_err(init_rejection)?;
     match bootstrapped.start {
         BootstrapStart::Fresh | BootstrapStart::Resumed => {
@@ -251,7 +262,10 @@ pub async fn transfer(
     Ok(Json(TransferAnswer { partition, leader: to }))
 }
 
-fn bootstrap_options(request: &InitRequest) -> Result<BootstrapOptions, ApiError> {
+fn bootstrap_options(
+    request: &InitRequest,
+    is_filling: bool,
+) -> Result<BootstrapOptions, ApiError> {
     let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
     if request.founders.is_empty() || request.founders.len() > INITIAL_NODES_MAX {
         return Err(malformed(format!(
@@ -269,5 +283,6 @@ fn bootstrap_options(request: &InitRequest) -> Result<BootstrapOptions, ApiError
         vnodes_per_node: request.vnodes_per_node,
         policy: request.policy,
         election_timeout_ms: request.election_timeout_ms,
+        is_filling,
     })
 }

@@ -22,8 +22,14 @@ pub async fn require_unused(app: &App, deadline: Instant) -> Result<(), ApiError
     let first_key = |database: Database| {
         let prefix = database.prefix();
         let bytes_max = PAGE_BYTES_MAX;
-        let range =
-            KeyRange { prefix, keys_max: 1, bytes_max, keys_only: true, ..KeyRange::default() };
+        let range = KeyRange {
+            prefix,
+            keys_max: 1,
+            bytes_max,
+            keys_only: true,
+            bypasses_closure: super::closure::has_closures(app),
+            ..KeyRange::default()
+        };
         app.service().list(range, ScanOrder::Partition, Default::default(), deadline, Ticket::NONE)
     };
     let pages = try_join_all(Database::with_prefixes().map(first_key)).await;

@@ -70,6 +70,7 @@ pub async fn disk_usage(
         .require(Permission::Read(&query.prefix))
         .map_err(|error| error.into_problem().with_hint(hint))?;
     app.require_level(Level::DIAGNOSTICS, "adding up keys by prefix")?;
+    super::closure::require_admin_if_closed(&app, &caller).await?;
 
     // The other nodes continue if the client disconnects, so the slot must outlast the request too.
     let slot = app.usage_queries.try_acquire(&caller);

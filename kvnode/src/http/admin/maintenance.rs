@@ -7,7 +7,8 @@ use kvapi::upkeep::{
     FINISH_UPGRADE_PATH, FinishUpgradeAnswer, FinishUpgradeRequest, MAINTENANCE_PATH,
     MaintenanceAnswer, MaintenanceRequest, READ_ONLY_PATH, ReadOnlyAnswer, ReadOnlyRequest,
 };
-use kvapi::{Outcome, Retry};
+use kvapi::{Outcome, Problem, ProblemCode, Retry};
+use kvcore::partition::Closure;
 use kvcore::{Level, Version};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -65,7 +66,7 @@ pub async fn maintain(
 /// Turn read-only mode on or off.
 ///
 /// Returns once the change applies to all partitions. In read-only mode, writes are rejected with the code `read-only`.
-/// The request is safe to retry.
+/// Turning it off also reopens a retired cluster. The request is safe to retry.
 #[utoipa::path(
     post,
     path = READ_ONLY_PATH,
@@ -98,6 +99,13 @@ pub async fn set_read_only(
         );
         ApiError::from(problem.with_outcome(Outcome::Unknown, Retry::Safe))
     })?;
+
+    // The caller would report that the cluster accepts writes.
+    if !on && app.admin().closure().await == Some(Closure::Filling) {
+        let detail = "read-only mode is off, but the cluster is being filled, and rejects clients";
+        let hint = kvadmin::status::closure::next_step(Closure::Filling);
+        return Err(Problem::new(ProblemCode::Conflict, detail).with_hint(hint).into());
+    }
     Ok(Json(ReadOnlyAnswer { versions: versions.into_iter().map(Version::get).collect() }))
 }
 

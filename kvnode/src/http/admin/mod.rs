@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod balance;
 pub(crate) mod changes;
+pub(crate) mod closure;
 pub(crate) mod cluster;
 pub(crate) mod compaction;
 pub(crate) mod cuts;

@@ -59,7 +59,7 @@ pub async fn batch(
 ) -> Result<Response, ApiError> {
     let Operations { request, idempotency_key, stamp, has_ttl_header, mut body, ticket, deadline } =
         operations;
-    let writer = super::claims::require(&app, &headers, deadline).await?;
+    let writer = super::claims::require(&app, &caller, &headers, deadline).await?;
     let options = RequestOptions { direct: false, deadline };
     let writes = parse_all(&app, &caller, request.ops, idempotency_key.as_ref(), request.atomic)?;
     if has_ttl_header {

@@ -10,17 +10,20 @@ use kvcore::partition::{Command, WriteOutcome};
 use kvcore::stamp::Stamp;
 
 use crate::admission::Ticket;
+use crate::frontend::auth::Caller;
 use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::http::server::app::App;
 use crate::router::{Consistency, RequestOptions, Served};
 use crate::rpc::error::RequestError;
 
 /// Who has sent a write.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Writer {
     Client,
     /// A restore or a mirror. Its copy must be whole, and one rejected key would hold up all others.
     ClaimHolder,
+    /// An admin who [bypasses](super::bypass) the cluster's closure, or who holds a claim.
+    Admin,
 }
 
 impl Writer {
@@ -35,6 +38,7 @@ impl Writer {
         match self {
             Self::Client => app.service().write(command, stamp, options, ticket),
             Self::ClaimHolder => app.service().write_beyond_quotas(command, stamp, options, ticket),
+            Self::Admin => app.service().write_bypassing(command, stamp, options, ticket),
         }
     }
 }
@@ -43,10 +47,14 @@ impl Writer {
 /// the write's deadline.
 pub async fn require(
     app: &App,
+    caller: &Caller,
     headers: &HeaderMap,
     deadline: Instant,
 ) -> Result<Writer, ApiError> {
-    let Some(header) = headers.get(KV_CLAIM) else { return Ok(Writer::Client) };
+    let Some(header) = headers.get(KV_CLAIM) else {
+        let is_bypass = super::bypass::is_requested(caller, headers);
+        return Ok(if is_bypass { Writer::Admin } else { Writer::Client });
+    };
     let malformed =
         || reject(ProblemCode::MalformedRequest, "invalid `KV-Claim` header: expected `KEY RUN`");
     let claim = Claim::parse(header).ok_or_else(malformed)?;
@@ -57,7 +65,9 @@ pub async fn require(
         .await;
     let served = read.map_err(|error| request_rejection(error, app.service().view().as_deref()))?;
     match served.value {
-        Some(record) if claim.holds(&record.value) => Ok(Writer::ClaimHolder),
+        Some(record) if claim.holds(&record.value) => {
+            Ok(if caller.is_admin() { Writer::Admin } else { Writer::ClaimHolder })
+        }
         Some(_) | None => Err(reject(
             ProblemCode::PreconditionFailed,
             "another `kvctl` process has taken over the cluster",

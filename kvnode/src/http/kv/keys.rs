@@ -15,6 +15,7 @@ use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE, ETAG, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
+use kvapi::claim::is_marker;
 use kvapi::headers::{KV_CONSISTENCY, KV_IDEMPOTENT_REPLAY, KV_STALENESS_MS, KV_TTL};
 use kvapi::schemas::VersionTags;
 use kvapi::{Consistency, KeyPath, Precondition, Problem, ProblemCode};
@@ -23,6 +24,8 @@ use kvcore::partition::{
     Action, Command, Lifetime, SingleOutcome, Write, WriteOutcome, WriteResult,
 };
 
+use super::bypass;
+use super::claims::{self, Writer};
 use super::conditions::{ReadConditions, WriteConditions};
 use super::key_params::{
     Binary, ChangeOp, ChangeParams, KeyHeaders, ReadParams, TimeoutHeader, TtlHeader, WriteHeaders,
@@ -44,6 +47,7 @@ use crate::frontend::rejection::{
     ApiError, body_rejection, reject, request_rejection, response_buffer_full,
 };
 use crate::frontend::response_memory::ResponseMemory;
+use crate::http::admin::closure;
 use crate::http::server::app::App;
 use crate::http::server::body::{BufferedBody, RequestBody, read, skip};
 use crate::http::server::extract::{NoParams, parameters};
@@ -53,6 +57,12 @@ use crate::http::server::values::{decimal, etag};
 use crate::router::Served;
 use crate::rpc::error::RequestError;
 use crate::rpc::excerpt::Excerpt;
+
+/// The key that a write is for, and who may write it.
+struct Target<'a> {
+    key: Bytes,
+    caller: &'a Caller,
+}
 
 /// Handles a single-key request. Returns the response and, for a request with a body, the time when
 /// the body was fully received.
@@ -86,13 +96,14 @@ pub async fn handle(
         return (rejection_response(app, rejection, Some(&key)), None);
     }
 
+    let target = || Target { key: key.clone(), caller };
     let mut received_at = None;
     let response = match head.method {
-        Method::GET | Method::HEAD => get(app, head, key.clone()).await,
+        Method::GET | Method::HEAD => get(app, head, key.clone(), caller).await,
         // Boxed to keep the future of a get small.
-        Method::PUT => Box::pin(put(app, head, body, key.clone(), &mut received_at)).await,
-        Method::POST => Box::pin(change(app, head, body, key.clone(), &mut received_at)).await,
-        Method::DELETE => Box::pin(delete(app, head, body, key.clone())).await,
+        Method::PUT => Box::pin(put(app, head, body, target(), &mut received_at)).await,
+        Method::POST => Box::pin(change(app, head, body, target(), &mut received_at)).await,
+        Method::DELETE => Box::pin(delete(app, head, body, target())).await,
         _ => unreachable!("other methods were rejected above"),
     };
 
@@ -124,7 +135,7 @@ pub async fn handle(
         (status = 304, description = "The version matches `If-None-Match`"),
     )
 )]
-async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> {
+async fn get(app: &App, head: &Parts, key: Bytes, caller: &Caller) -> Result<Response, ApiError> {
     let consistency = match head.uri.query() {
         None => Consistency::default(),
         Some(_) => parameters::<ReadParams>(&head.uri)?.consistency.unwrap_or_default(),
@@ -146,16 +157,22 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> 
 
     let wanted = wanted_by(head).filter(|_| consistency == Consistency::Linearizable);
     let get = || async {
-        match wanted {
+        let served = match wanted {
             Some(wanted) => {
                 app.service().read_excerpt(key.clone(), wanted, options, Ticket::NONE).await
             }
-            None => Ok(app
-                .service()
-                .read(key.clone(), consistency, options, Ticket::NONE)
-                .await?
-                .into_excerpt()),
+            None => {
+                let read = app.service().read(key.clone(), consistency, options, Ticket::NONE);
+                read.await.map(Served::into_excerpt)
+            }
+        };
+        if !matches!(served, Err(RequestError::Closed(_)))
+            || !bypass::is_requested(caller, &head.headers)
+        {
+            return served;
         }
+        let read = Box::pin(bypass::read(app, key.clone(), options, Ticket::NONE));
+        read.await.map(Served::into_excerpt)
     };
     let served = memory.read(get, size).await.ok_or_else(response_buffer_full)?;
     let served = served.map_err(|error| to_api_error(app, error))?;
@@ -204,9 +221,10 @@ async fn put(
     app: &App,
     head: &Parts,
     body: &mut RequestBody,
-    key: Bytes,
+    target: Target<'_>,
     received_at: &mut Option<Instant>,
 ) -> Result<Response, ApiError> {
+    let Target { key, caller } = target;
     let ttl = match head.uri.query() {
         None => None,
         Some(_) => parameters::<WriteParams>(&head.uri)?.ttl,
@@ -236,7 +254,7 @@ async fn put(
             Command::Write(Write { key, action, condition, idempotency_key })
         }
     };
-    let response = write(app, head, command, &conditions).await;
+    let response = write(app, head, caller, command, &conditions).await;
     // The value counts against the request buffer until the write has finished.
     drop(buffered.share);
     response
@@ -259,8 +277,9 @@ async fn delete(
     app: &App,
     head: &Parts,
     body: &mut RequestBody,
-    key: Bytes,
+    target: Target<'_>,
 ) -> Result<Response, ApiError> {
+    let Target { key, caller } = target;
     parameters::<NoParams>(&head.uri)?;
     let idempotency_key = parse_idempotency_key(app, &head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_delete)?;
@@ -273,7 +292,7 @@ async fn delete(
             Command::Write(Write { key, action: Action::Delete, condition, idempotency_key })
         }
     };
-    write(app, head, command, &conditions).await
+    write(app, head, caller, command, &conditions).await
 }
 
 /// Increment a counter, append to a value, or change a key's TTL.
@@ -303,9 +322,10 @@ async fn change(
     app: &App,
     head: &Parts,
     body: &mut RequestBody,
-    key: Bytes,
+    target: Target<'_>,
     received_at: &mut Option<Instant>,
 ) -> Result<Response, ApiError> {
+    let Target { key, caller } = target;
     if head.uri.query().is_none_or(|query| !query.contains("op=") && !query.contains('%')) {
         let detail = "to store a value, use PUT (curl -X PUT); POST needs the parameter `op`: incr, append or touch";
         return Err(reject(ProblemCode::MalformedRequest, detail));
@@ -373,7 +393,7 @@ async fn change(
     };
     let command =
         Command::Write(Write { key, action, condition: conditions.first, idempotency_key });
-    let response = write(app, head, command, &conditions).await;
+    let response = write(app, head, caller, command, &conditions).await;
     drop(buffered.share);
     response
 }
@@ -391,6 +411,7 @@ async fn read_value(
 async fn write(
     app: &App,
     head: &Parts,
+    caller: &Caller,
     mut command: Command,
     conditions: &WriteConditions,
 ) -> Result<Response, ApiError> {
@@ -399,7 +420,12 @@ async fn write(
     let is_idempotent = idempotency_key.is_some();
     let stamp = StampHeader::parse(app, &head.headers)?.require(idempotency_key)?;
     let options = request_options(app, head)?;
-    let writer = super::claims::require(app, &head.headers, options.deadline).await?;
+    let mut writer = claims::require(app, caller, &head.headers, options.deadline).await?;
+    // Naming a marker is as explicit as the header, which the `kvctl` of 0.6.0 does not send.
+    let is_admins_marker = command.key().is_some_and(|key| is_marker(key)) && caller.is_admin();
+    if is_admins_marker {
+        writer = Writer::Admin;
+    }
 
     // A command has one condition, so an `If-Match` list may take several attempts.
     let served = loop {
@@ -427,6 +453,11 @@ async fn write(
         }
         None => return Err(unexpected_outcome(&outcome)),
     };
+
+    let is_absent = matches!(result, WriteResult::Deleted(_) | WriteResult::ConditionFailed(None));
+    if is_admins_marker && head.method == Method::DELETE && is_absent {
+        Box::pin(closure::reopen_unless_claimed(app, options.deadline)).await?;
+    }
 
     let mut response = match problem_of(&result) {
         Some(problem) => problem_response(problem, &origin),

@@ -2,6 +2,7 @@
 
 mod atomic;
 pub(crate) mod batch;
+mod bypass;
 pub(crate) mod claims;
 mod conditions;
 pub(crate) mod key_params;

@@ -7,7 +7,7 @@ use std::time::Instant;
 use axum::extract::State;
 use axum::response::Response;
 use bytes::Bytes;
-use http::Extensions;
+use http::{Extensions, HeaderMap};
 use kvapi::ProblemCode;
 use kvapi::scan::{
     PAGE_BYTES_MAX, PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, SCAN_PATH, ScanItem, ScanOrder, ScanPage,
@@ -20,11 +20,13 @@ use placement::{PartitionId, key_tag};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use super::bypass;
 use super::key_params::TimeoutHeader;
 use crate::admission::Cost;
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, reject, request_rejection, response_buffer_full};
 use crate::frontend::response_memory::ResponseMemory;
+use crate::http::admin::closure::has_closures;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::responses::read_only_document;
@@ -97,6 +99,7 @@ pub async fn scan(
     State(app): State<Arc<App>>,
     Deadline(deadline): Deadline,
     caller: Caller,
+    headers: HeaderMap,
     extensions: Extensions,
     Params(params): Params<ScanParams>,
 ) -> Result<Response, ApiError> {
@@ -116,6 +119,7 @@ pub async fn scan(
         keys_only: params.keys_only,
         ignore_stuck_locks: params.ignore_stuck_locks,
         ignores_versions: false,
+        bypasses_closure: has_closures(&app) && bypass::is_requested(&caller, &headers),
     };
     caller.require(Permission::Read(&range.prefix))?;
     if range.reverse || range.before.is_some() {

@@ -48,7 +48,7 @@ pub async fn txn(
     let Operations { request, idempotency_key, stamp, has_ttl_header, mut body, ticket, deadline } =
         operations;
     app.require_level(Level::TRANSACTIONS, "a transaction")?;
-    super::claims::require(&app, &headers, deadline).await?;
+    super::claims::require(&app, &caller, &headers, deadline).await?;
 
     let writes = parse_all(&app, &caller, request.ops, None, true)?;
     if has_ttl_header {

@@ -176,7 +176,13 @@ fn parse_interest(
 
     let progress_interval =
         headers.get(KV_PROGRESS_INTERVAL_MS).map(progress_interval).transpose()?;
-    Ok(Subscription { prefix, all: params.all, needs_full_resume: false, progress_interval })
+    Ok(Subscription {
+        prefix,
+        all: params.all,
+        needs_full_resume: false,
+        progress_interval,
+        bypasses_closure: super::bypass::is_requested(caller, headers),
+    })
 }
 
 fn progress_interval(value: &HeaderValue) -> Result<Duration, ApiError> {

@@ -35,6 +35,8 @@ pub fn required_permission(method: &Method, path: &str) -> Option<Permission<'st
         CONTENTS_PATH if is_read => Some(Permission::Read(b"")),
         // A backup needs no more than its reads do. The handler checks for an instant cut.
         CHANGES_PATH | CUTS_PATH | RENEW_CUT_PATH | RELEASE_CUT_PATH => Some(Permission::Read(b"")),
+        // Any rejected request tells as much.
+        kvapi::closure::CLOSURE_PATH if is_read => Some(Permission::AnyToken),
         LAST_BACKUP_PATH if !is_read => Some(Permission::Read(b"")),
         _ if path.starts_with("/v1/admin/") => {
             Some(if is_read { Permission::View } else { Permission::Admin })

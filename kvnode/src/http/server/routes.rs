@@ -30,9 +30,9 @@ use super::extract::{NoParams, Params};
 use super::problem::{method_not_allowed, no_such_path};
 use crate::frontend::auth::Permission;
 use crate::http::admin::{
-    backup, balance, changes, cluster, compaction, cuts, diagnostics, du, events, hot_keys,
-    last_backup, maintenance, overview, plans, probes, quotas, rate_limits, recording, recovery,
-    scrub, tokens, ui,
+    backup, balance, changes, closure, cluster, compaction, cuts, diagnostics, du, events,
+    hot_keys, last_backup, maintenance, overview, plans, probes, quotas, rate_limits, recording,
+    recovery, scrub, tokens, ui,
 };
 use crate::http::kv::{batch, keys, lock_queue, multiplex, ring, scan, txn, watch};
 use constraints::{constrain, constrain_bodies, describe_bounds};
@@ -137,6 +137,7 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(last_backup::last_backup, last_backup::report_backup))
         .routes(routes!(maintenance::maintain))
         .routes(routes!(maintenance::set_read_only))
+        .routes(routes!(closure::closure_status, closure::set_closure))
         .routes(routes!(maintenance::finish_upgrade))
         .with_state(app)
         .split_for_parts()

@@ -19,7 +19,9 @@ use kvcore::decisions::bootstrap::{BootstrapOptions, InitError};
 use kvcore::decisions::bootstrap::{BootstrapStart, BootstrapSummary};
 use kvcore::listing::KeyRange;
 use kvcore::partition::transaction::CutId;
-use kvcore::partition::{Command, PartitionState, Record, RecordMap, RestoredRecord, WriteOutcome};
+use kvcore::partition::{
+    Closure, Command, PartitionState, Record, RecordMap, RestoredRecord, WriteOutcome,
+};
 use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
 use kvcore::stamp::{Stamp, TimelineTag, TimelineTime};
@@ -600,6 +602,19 @@ impl AdminService for FakeNode {
             }
             Ok(vec![state.version])
         })
+    }
+
+    fn closure(&self) -> BoxFuture<'_, Option<Closure>> {
+        Box::pin(async { self.store.lock().unwrap().state.closure })
+    }
+
+    fn set_closure(
+        &self,
+        closure: Option<Closure>,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        self.store.lock().unwrap().state.closure = closure;
+        Box::pin(async { Ok(()) })
     }
 
     fn node_info(&self, with_replicas: bool) -> BoxFuture<'_, NodeInfo> {

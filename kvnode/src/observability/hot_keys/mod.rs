@@ -87,7 +87,10 @@ impl HotKeys {
                 window.bytes.add(key, bytes as u64);
             };
             match command {
-                Command::Batch(_) | Command::Series(_) | Command::Transaction(_) => {
+                Command::Batch(_)
+                | Command::Series(_)
+                | Command::Bypass(_)
+                | Command::Transaction(_) => {
                     command.writes().iter().for_each(|write| note(&write.key, write.size()));
                 }
                 other => other.key().into_iter().for_each(|key| note(key, other.size())),

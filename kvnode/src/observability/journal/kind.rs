@@ -30,6 +30,8 @@ kinds! {
     LeaderRestored = "leader-restored",
     ReadOnlyOn = "read-only-on",
     ReadOnlyOff = "read-only-off",
+    ClusterClosed = "cluster-closed",
+    ClusterReopened = "cluster-reopened",
     NodeRegistered = "node-registered",
     NodeStarted = "node-started",
     NodeStopping = "node-stopping",

@@ -106,7 +106,7 @@ fn action(code: ProblemCode) -> &'static str {
         ProblemCode::HeadersTooLarge => "Send fewer or smaller headers",
         ProblemCode::Internal => "Run `kvctl check`, and read the node's log",
         ProblemCode::NotImplemented => "[Finish the upgrade](upgrades.md#feature-levels)",
-        ProblemCode::NoLeader => "Retry. If the error persists, follow the [runbook](runbooks.md#ringkvpartitionsunavailable)",
+        ProblemCode::NoLeader => "Retry. If the error persists and the cluster is not [being filled](closed-clusters.md), follow the [runbook](runbooks.md#ringkvpartitionsunavailable)",
         ProblemCode::NodeUnreachable => "Start the node that `detail` names, or check its peer address",
         ProblemCode::NotAudited => "Check the disk of the [audit log](security.md#audit-log)",
         ProblemCode::Overloaded => "Retry with backoff. `detail` names the [cause](overload.md#find-the-cause)",

@@ -2,7 +2,7 @@
 
 use crate::configuration::Configuration;
 use crate::ids::{Generation, LogIndex, LogPosition, ReplicaId, Term, Version};
-use crate::partition::PartitionState;
+use crate::partition::{Closure, PartitionState};
 use crate::storage::{Comparison, Progress, ReplicaRecord, Trust};
 
 /// The first position of every group's log. A group starts from a synthetic snapshot at this
@@ -16,6 +16,8 @@ pub(crate) enum ReplicaInit {
     /// An initial member of a new group. It starts from a synthetic snapshot of an empty partition,
     /// or of the cluster state.
     Bootstrap(LogPosition, Configuration),
+    /// An initial member of a new partition that rejects clients from the start.
+    Filling(Configuration),
     /// A member of a partition that restarts empty. The partition issues only versions above the
     /// given version.
     Restart(Version, Configuration),
@@ -32,8 +34,10 @@ impl ReplicaInit {
         rank: u8,
         generation: Generation,
     ) -> (ReplicaRecord, Progress) {
+        let closure = matches!(self, Self::Filling(_)).then_some(Closure::Filling);
         let (position, configuration, version) = match self {
             Self::Bootstrap(position, configuration) => (position, configuration, Version(0)),
+            Self::Filling(configuration) => (BOOTSTRAP_POSITION, configuration, Version(0)),
             Self::Restart(version, configuration) => (BOOTSTRAP_POSITION, configuration, version),
             Self::Uninitialized => (LogPosition::default(), Configuration::default(), Version(0)),
         };
@@ -58,7 +62,7 @@ impl ReplicaInit {
             term: position.term,
             commit: position.index,
             applied: position,
-            state: PartitionState { version, ..PartitionState::default() },
+            state: PartitionState { version, closure, ..PartitionState::default() },
             ..Progress::default()
         };
         (record, progress)

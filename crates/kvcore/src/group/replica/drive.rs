@@ -245,7 +245,12 @@ impl<R> Replica<R> {
         let log = self.raft.log();
         let has_new_events = log.progress.state.events.are_kept()
             && self.raft.gate.applied() != log.progress.applied.index;
+        // A closure is published before its index, and its end after it, so that a reader never finds the
+        // gate open with the data of a closed partition.
+        let closure = log.progress.state.closure;
+        self.raft.gate.note_closure(closure.or(self.raft.gate.closure()));
         self.raft.gate.note_applied(log.progress.applied.index, log.record.generation);
+        self.raft.gate.note_closure(closure);
         // This comes first, so that a new voter never appears to be outside the joint configuration.
         self.raft.gate.note_joint(log.record.configuration.is_joint());
         self.raft.gate.note_learner(log.record.configuration.learners.contains(&self.raft.id));

@@ -323,6 +323,9 @@ fn respond<R>(
                 Some((WriteOutcome::Disputed, partition)) => {
                     Reply::Rejected(Rejection::Disputed { partition })
                 }
+                Some((WriteOutcome::Closed(closure), _)) => {
+                    Reply::Rejected(Rejection::Closed(*closure))
+                }
                 Some((outcome, _)) => match waiter.stamp.filter(|_| stamps::was_late(outcome)) {
                     Some(stamp) => stamps::rejection(stamp, turn),
                     None => Reply::Written(outcome.clone()),

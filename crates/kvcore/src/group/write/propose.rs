@@ -112,6 +112,8 @@ impl<R> Proposer<R> {
             // Full followers store no entries, so a hold could only time out.
             let has_followers = raft.configuration().voters.len() > 1;
             reject_if_disk_full(raft, &command, turn).filter(|_| has_followers)
+        } else if let Some(rejection) = reject_if_closed(raft, &command) {
+            Some(rejection)
         } else if let Some(rejection) = reject_if_read_only(raft, &command, turn) {
             Some(rejection)
         } else if let Some(rejection) = reject_if_disputed(raft, &command) {
@@ -423,6 +425,13 @@ impl<R> Proposer<R> {
     }
 }
 
+/// Rejects clients' commands while the partition is closed, so that their retries do not fill its log.
+fn reject_if_closed(raft: &RaftGroup, command: &GroupCommand) -> Option<Reply> {
+    let GroupCommand::Partition(command) = command else { return None };
+    let closure = raft.log().progress.state.closure?;
+    closure.rejects_command(command).then_some(Reply::Rejected(Rejection::Closed(closure)))
+}
+
 /// Rejects client writes while the partition is read-only, so that they do not fill its log. Writes
 /// that are already in the log are rejected when they are applied.
 fn reject_if_read_only<R>(
@@ -443,8 +452,8 @@ fn reject_if_read_only<R>(
 fn reject_if_disputed(raft: &RaftGroup, command: &GroupCommand) -> Option<Reply> {
     let GroupCommand::Partition(command) = command else { return None };
     let partition = raft.group.partition().filter(|_| !raft.gate.disputed().is_empty())?;
-    let checked = command.keys().try_for_each(|key| raft.gate.check_key(partition, key));
-    checked.err().map(Reply::Rejected)
+    let is_disputed = command.keys().any(|key| raft.gate.disputed().contains(key));
+    is_disputed.then_some(Reply::Rejected(Rejection::Disputed { partition }))
 }
 
 /// Rejects a command if the voters' disks lack space for it. New values need a majority of disks

@@ -27,8 +27,11 @@ impl<R> Host<R> {
                 continue;
             };
             let replica = members[rank].replica;
-            let init =
-                ReplicaInit::Bootstrap(BOOTSTRAP_POSITION, Configuration::of_voters(members));
+            let configuration = Configuration::of_voters(members);
+            let init = match view.settings.starts_filling && group != GroupId::CLUSTER {
+                true => ReplicaInit::Filling(configuration),
+                false => ReplicaInit::Bootstrap(BOOTSTRAP_POSITION, configuration),
+            };
             if group == GroupId::CLUSTER {
                 turn.write(WriteOp::Cluster { state: Arc::clone(view) });
             }

@@ -23,6 +23,7 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
         4 => any_write().prop_map(Command::Write),
         1 => writes().prop_map(Command::Batch),
         1 => writes().prop_map(Command::Series),
+        1 => writes().prop_map(Command::Bypass),
         1 => Just(Command::Put {
             key: Bytes::from_static(b"0"),
             value: Bytes::from_static(b"17"),

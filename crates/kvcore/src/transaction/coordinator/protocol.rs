@@ -89,7 +89,7 @@ impl StepError {
             WriteOutcome::Blocked(blocker) => {
                 Err(Self::Locked { is_overdue: blocker.is_overdue() })
             }
-            WriteOutcome::ReadOnly { .. } => Err(Self::Rejected),
+            WriteOutcome::ReadOnly { .. } | WriteOutcome::Closed(_) => Err(Self::Rejected),
             _ => Err(Self::Unknown),
         }
     }

@@ -10,7 +10,7 @@ use placement::PartitionId;
 use super::{ATTEMPT_TIMEOUT, CallError, Cluster};
 use crate::ids::Version;
 use crate::partition::transaction::{Holder, Lock, TransactionCommand, TransactionId, Verdict};
-use crate::partition::{Command, WriteOutcome};
+use crate::partition::{Closure, Command, WriteOutcome};
 use crate::transaction::StepError;
 use crate::transaction::recovery::{self, FORGET_AFTER_MS};
 use crate::transaction::runtime::{Observation, Runtime};
@@ -89,6 +89,24 @@ pub async fn set_read_only<C: Cluster>(
         match cluster.send(partition, Command::SetReadOnly { millis }, deadline).await? {
             WriteOutcome::ReadOnlySet(version) => return Ok(version),
             WriteOutcome::ReadOnlyPending => cluster.observe(Observation::ReadOnlyDrains),
+            _ => return Err(C::Error::new(partition, StepError::Unknown)),
+        }
+        drain(cluster, partition, deadline).await?;
+    }
+}
+
+/// Closes or reopens a partition. Once it is closed, no client's write takes effect there anymore, because
+/// its writing intents are recovered too.
+pub async fn set_closure<C: Cluster>(
+    cluster: &C,
+    partition: PartitionId,
+    closure: Option<Closure>,
+    deadline: Instant,
+) -> Result<(), C::Error> {
+    loop {
+        match cluster.send(partition, Command::SetClosure(closure), deadline).await? {
+            WriteOutcome::ClosureSet { is_pending: false } => return Ok(()),
+            WriteOutcome::ClosureSet { is_pending: true } => {}
             _ => return Err(C::Error::new(partition, StepError::Unknown)),
         }
         drain(cluster, partition, deadline).await?;

@@ -17,6 +17,7 @@ use super::read_permits::ReadPermits;
 use crate::admission::Ticket;
 use crate::frontend::rejection::response_buffer_full;
 use crate::frontend::response_memory::ResponseMemory;
+use crate::http::kv::bypass;
 use crate::http::kv::claims::Writer;
 use crate::http::kv::operations::{failure, op_result, read_result, request_problem};
 use crate::http::server::app::App;
@@ -108,9 +109,14 @@ impl<'a> Calls<'a> {
     pub async fn read(&self, key: &Bytes, ticket: &Ticket) -> OpResult {
         let service = self.app.service();
         let get = || async move {
-            let served =
-                service.read(key.clone(), Consistency::Linearizable, self.options, ticket).await?;
-            Ok(served.value)
+            let read = service.read(key.clone(), Consistency::Linearizable, self.options, ticket);
+            let served = match read.await {
+                Err(RequestError::Closed(_)) if self.writer == Writer::Admin => {
+                    Box::pin(bypass::read(self.app, key.clone(), self.options, ticket)).await
+                }
+                served => served,
+            };
+            Ok(served?.value)
         };
 
         let partition = service.view().map(|view| view.ring.partition_of(key));

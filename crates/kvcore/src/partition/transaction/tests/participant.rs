@@ -255,6 +255,22 @@ fn read_only_mode_is_pending_until_the_writing_intents_are_resolved() {
 }
 
 #[test]
+fn a_closure_is_pending_until_the_writing_intents_are_resolved() {
+    let closure = crate::partition::Closure::Filling;
+    let mut partition = Partition::new();
+    let ticket = partition.lock(1, vec![put("k", "v")]);
+    let close = Command::SetClosure(Some(closure));
+    assert_eq!(partition.apply(close.clone()), WriteOutcome::ClosureSet { is_pending: true });
+
+    let rejected = WriteOutcome::Closed(closure);
+    assert_eq!(partition.apply_without_effect(prepare(2, vec![get("other")])), rejected);
+    assert_eq!(partition.apply_without_effect(commit(3, vec![put("other", "v")])), rejected);
+
+    partition.resolve(1, Some(ticket));
+    assert_eq!(partition.apply(close), WriteOutcome::ClosureSet { is_pending: false });
+}
+
+#[test]
 fn a_read_only_partition_rejects_only_the_steps_that_write() {
     let mut partition = Partition::new();
     partition.apply(Command::SetReadOnly { millis: 500 });

@@ -1,0 +1,46 @@
+//! Decides which requests bypass the cluster's [closure](kvcore::partition::Closure).
+//!
+//! Every caller of a cluster without credentials is an admin, so a request must also ask for it.
+
+use bytes::Bytes;
+use http::HeaderMap;
+use kvapi::closure::KV_BYPASS_CLOSURE;
+use kvcore::partition::{Action, Command, Condition, Record, SingleOutcome, Write, WriteResult};
+
+use crate::admission::Ticket;
+use crate::frontend::auth::Caller;
+use crate::http::server::app::App;
+use crate::router::{RequestOptions, Served};
+use crate::rpc::error::RequestError;
+
+/// Returns whether an admin has sent `KV-Bypass-Closure: true`. The header of another caller is
+/// ignored, so that a tool can send it with any token.
+pub fn is_requested(caller: &Caller, headers: &HeaderMap) -> bool {
+    headers.get(KV_BYPASS_CLOSURE).is_some_and(|value| value == "true") && caller.is_admin()
+}
+
+/// Reads a key of a closed partition. Such a read passes through the log, so try an ordinary read first.
+pub async fn read(
+    app: &App,
+    key: Bytes,
+    options: RequestOptions,
+    ticket: &Ticket,
+) -> Result<Served<Option<Record>>, RequestError> {
+    let condition = Condition::Always;
+    let read = Write { key, action: Action::Read, condition, idempotency_key: None };
+    let served = app.service().write_bypassing(Command::Write(read), None, options, ticket).await;
+    let Served { value, partition, served_by, epoch, staleness_ms } =
+        served.map_err(|error| match error {
+            // A read has no effect to be unsure of.
+            RequestError::OutcomeUnknown => RequestError::TimedOut,
+            error => error,
+        })?;
+
+    let Some(SingleOutcome::Completed { result: WriteResult::Read(row), .. }) = value.as_single()
+    else {
+        return Err(RequestError::Storage { reason: "the read has returned no record".to_owned() });
+    };
+    let record = row.map(Record::decode).transpose();
+    let value = record.map_err(|error| RequestError::Storage { reason: error.to_string() })?;
+    Ok(Served { value, partition, served_by, epoch, staleness_ms })
+}
