@@ -16,9 +16,9 @@ use self::guesses::Correction;
 use crate::commands::{
     apply, backup, batch, bench, check, compact, completion, credentials, debug, del, dev, drain,
     du, events, export, get, hot, import, init, join, kubernetes, limit, log_level, migrate,
-    mirror, node, plan, put, read_only, rebalance, recover, remove, replace, replication_factor,
-    restore, reweight, rezone, ring, scan, scrub, settings, simulate, slow, status, token, txn,
-    undo, upgrade, watch,
+    mirror, node, plan, put, read_only, rebalance, recover, remove, reopen, replace,
+    replication_factor, restore, reweight, rezone, ring, scan, scrub, settings, simulate, slow,
+    status, token, txn, undo, upgrade, watch,
 };
 use crate::exit::{Exit, Failure};
 use crate::globals::{FormatArg, Globals};
@@ -93,6 +93,8 @@ pub enum Command {
     Settings(settings::Args),
     /// Turn read-only mode on or off.
     ReadOnly(read_only::Args),
+    /// Open a cluster that is being filled or is retired.
+    Reopen(reopen::Args),
     /// Finish an upgrade to a new version.
     Upgrade(upgrade::Args),
     /// Create and renew the TLS certificates of a secure cluster.
@@ -201,6 +203,7 @@ impl Cli {
             Command::Compact(args) => block_on(compact::run(globals, args)),
             Command::Settings(args) => block_on(settings::run(globals, &args)),
             Command::ReadOnly(args) => block_on(read_only::run(globals, args)),
+            Command::Reopen(args) => block_on(reopen::run(globals, args)),
             Command::Upgrade(args) => block_on(upgrade::run(globals, args)),
             Command::Credentials(args) => credentials::run(globals, args),
             Command::Token(args) => block_on(token::run(globals, args)),

@@ -33,6 +33,7 @@ pub mod read_only;
 pub mod rebalance;
 pub mod recover;
 pub mod remove;
+pub mod reopen;
 pub mod replace;
 pub mod replication_factor;
 pub mod restore;

@@ -233,6 +233,11 @@ impl Globals {
         Client::new(&self.endpoints, self.options())
     }
 
+    /// Like [`Globals::client`], for a command with `--bypass-closure`.
+    pub fn reader(&self, bypasses_closure: bool) -> Client {
+        if bypasses_closure { self.client().bypassing_closure() } else { self.client() }
+    }
+
     /// Like `client`, but authenticates with an operator certificate instead of a token if the
     /// credentials include the CA key.
     pub fn operator_client(&self) -> Result<Client, Failure> {

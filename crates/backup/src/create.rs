@@ -231,7 +231,7 @@ async fn report(client: &Client, manifest: &Manifest, observer: &dyn Observer) {
 pub(crate) async fn reject_incomplete(client: &Client) -> Result<(), Error> {
     reject_unfinished_restore(client).await?;
     match client.get(MIRROR_KEY.as_bytes(), GetOptions::default()).await?.into_value() {
-        None => Ok(()),
+        None => crate::filling::reject_if_filling(client).await,
         Some(_) => Err(Error::conflict("this cluster is a mirror that has not been cut over")
             .with_hint(format!(
                 "use the source cluster instead; if the source is lost, run `kvctl del \

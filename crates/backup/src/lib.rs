@@ -31,6 +31,7 @@ mod pins;
 mod ranges;
 
 mod create;
+mod filling;
 mod follow;
 mod list;
 mod mirror;

@@ -4,7 +4,8 @@
 //!    this copies everything.
 //! 2. A watch collects the keys that change during and after the comparison ([`changes`]). Each key
 //!    is copied with its value at that time ([`copy`]), so a hot key does not delay the others.
-//! 3. The source becomes read-only and the remaining changes are copied ([`cut_over`]).
+//! 3. The source becomes read-only and the remaining changes are copied ([`cut_over`]). Then the source
+//!    is retired, and the destination, which has [rejected clients](crate::filling) so far, opens.
 //!
 //! A [`marker`] key in the destination records the source, the compared partitions and the resume
 //! token. Without a valid token, both clusters are compared again. No state is kept on the machine
@@ -27,12 +28,14 @@ mod partition_set;
 use std::future::{Future, pending};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use kvapi::{Client, ErrorKind};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use crate::filling::Filling;
 use crate::restore::{VERSION_HEADROOM, encode_records};
 use crate::source::Source;
 use crate::{Error, Observer};
@@ -59,7 +62,9 @@ impl Side {
     /// Connects to a cluster and pins it, so that requests fail if it is later replaced or
     /// recovered. Messages refer to the cluster by `name`.
     pub async fn connect(name: &str, source: Source) -> Result<Self, Error> {
-        let source = source.pin().await?;
+        let mut source = source.pin().await?;
+        // A cutover that is resumed finds its source retired.
+        source.client = source.client.bypassing_closure();
         Ok(Self { name: name.to_owned(), partitions: source.partitions().await?.len(), source })
     }
 
@@ -87,6 +92,8 @@ pub struct Mirror {
     after_recovery: bool,
     /// The source's discards whose keys the destination need not keep, as in the marker.
     accepted_discards: Arc<Mutex<Discards>>,
+    /// Whether this run may have written a key to the destination.
+    has_written: Arc<AtomicBool>,
     observer: Arc<dyn Observer>,
 }
 
@@ -110,7 +117,16 @@ impl Mirror {
     /// the destination too.
     pub fn new(from: Side, to: Side, after_recovery: bool, observer: Arc<dyn Observer>) -> Self {
         let accepted_discards = Arc::default();
-        Self { from, to, run: rand::random(), after_recovery, accepted_discards, observer }
+        let has_written = Arc::default();
+        Self {
+            from,
+            to,
+            run: rand::random(),
+            after_recovery,
+            accepted_discards,
+            has_written,
+            observer,
+        }
     }
 
     /// Copies the source and then replicates its changes indefinitely.
@@ -131,22 +147,35 @@ impl Mirror {
         .await
     }
 
-    /// Claims the destination, runs the initial sync if needed, and then runs `then`. Starts over
-    /// whenever the watch loses events.
+    /// Claims the destination, runs the initial sync if needed, and then runs `then`.
     async fn run<T>(
         &self,
         then: impl AsyncFn(&Changes, &mut Claim, &mut Lag) -> Result<T, Stop>,
     ) -> Result<T, Error> {
-        let mut claim = Claim::acquire(self).await?;
+        let filling = Filling::new(self.to.client(), marker::KEY, self.observer.as_ref()).await?;
+        let mut claim = Claim::acquire(self, &filling).await?;
         *self.accepted_discards.lock() = claim.marker().source_discards.clone().unwrap_or_default();
 
+        let result = self.run_claimed(&mut claim, then).await;
+        if result.is_err() && !self.has_written.load(Ordering::SeqCst) {
+            claim.withdraw(&filling).await;
+        }
+        result
+    }
+
+    /// Starts over whenever the watch loses events.
+    async fn run_claimed<T>(
+        &self,
+        claim: &mut Claim,
+        then: impl AsyncFn(&Changes, &mut Claim, &mut Lag) -> Result<T, Stop>,
+    ) -> Result<T, Error> {
         loop {
             let followed = async {
                 let changes = Arc::new(Changes::listen(&self.from, claim.marker()).await?);
                 if !claim.marker().is_synced() {
-                    Box::pin(self.initial_sync(&changes, &mut claim)).await?;
+                    Box::pin(self.initial_sync(&changes, claim)).await?;
                 }
-                then(&changes, &mut claim, &mut Lag::new()).await
+                then(&changes, claim, &mut Lag::new()).await
             };
 
             match followed.await {

@@ -2,7 +2,8 @@
 //!
 //! A [marker](marker) key in the cluster records the progress of an unfinished restore, so that
 //! several machines can share it, and any machine can resume it. The process that completes the last
-//! part compares the cluster with the backup, and deletes the marker.
+//! part compares the cluster with the backup, and deletes the marker. The cluster
+//! [rejects clients](crate::filling) until then.
 
 mod checks;
 mod expected;
@@ -11,6 +12,7 @@ mod lane;
 mod marker;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use backup_format::{Content, ContentDigest, Item};
@@ -22,12 +24,12 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::catalog::Backup;
 use super::contents::Contents;
+use super::filling::Filling;
 use super::pins::restore_pins;
 use super::source::Source;
 use super::tasks::spawned;
 use crate::{Error, Keys, Observer, Part, RestoreRequest, Selection, UnfinishedRestore};
 
-pub use checks::require_empty;
 use expected::{Expected, Horizons};
 pub use lane::encode_records;
 use lane::{Advance, Loader};
@@ -100,7 +102,8 @@ pub async fn restore(
     observer: &Arc<dyn Observer>,
 ) -> Result<Restored, Error> {
     // Until a node has responded, the likely cause of a failure is a wrong endpoint.
-    let source = source.clone().pin().await?;
+    let mut source = source.clone().pin().await?;
+    source.client = source.client.bypassing_closure();
     restore_part(&source, options, observer).await.map_err(hints::with_resume_hint)
 }
 
@@ -128,8 +131,9 @@ async fn restore_part(
 
     let clock = client.clock().await?;
     let fresh = Progress::new(request.clone(), clock.now_ms(), part.count, lanes);
+    let filling = Filling::new(client, MARKER, observer.as_ref()).await?;
     let (mut stored, ownership, is_resumed) =
-        marker::begin(client, &backup.label(), part, &fresh).await?;
+        marker::begin(&filling, &backup.label(), part, &fresh).await?;
 
     let pins = restore_pins(backup, client.pinned().map_or(0, |history| history.cluster));
     for pin in &pins {
@@ -153,10 +157,15 @@ async fn restore_part(
         temp_bytes_max: temp_bytes.min(spare_temp_bytes) / (2 * lanes as u64),
         concurrency: concurrency.div_ceil(lanes),
         requests: Semaphore::new(concurrency),
+        writes: AtomicUsize::new(0),
         observer: Arc::clone(observer),
     });
     if !stored.marker.progress.parts[part.index].is_complete {
-        stored = store_part(client, part, (&stored, &ownership), &loader).await?;
+        let result = store_part(client, part, (&stored, &ownership), &loader).await;
+        if result.is_err() && !is_resumed && loader.writes.load(Ordering::SeqCst) == 0 {
+            ownership.withdraw(&filling).await;
+        }
+        stored = result?;
     }
 
     let progress = &stored.marker.progress;
@@ -333,8 +342,8 @@ async fn compare(
             want.sum
         );
         return Err(Error::other(message).with_hint(
-            "this is expected if clients wrote during the restore; otherwise restore into a new \
-             cluster",
+            "restore into a new cluster; if other writes explain the difference, accept them with \
+             `kvctl reopen`",
         ));
     }
 

@@ -23,6 +23,8 @@ topologyKey: topology.kubernetes.io/zone
 
 # The keys of a `kvctl apply` file, such as replication_factor, planned_nodes and planned_data_size.
 cluster: {}
+# Create the cluster closed to clients, until `kvctl restore` or `kvctl mirror` has filled it. An existing cluster is not changed.
+filling: false
 # The cluster's settings, such as repair_after or grace. A setting that you omit keeps its current value.
 settings: {}
 # Weights by node name. A node that you omit keeps its current weight.

@@ -423,6 +423,7 @@ async fn a_cutover_under_transfers_has_the_right_total() -> anyhow::Result<()> {
     let addresses = [&from, &to].map(|cluster| cluster.addresses().join(","));
     kvctl_ok(&from, &["mirror", &addresses[0], &addresses[1], "--cut-over"]).await?;
     drop(transfers);
+    kvctl_ok(&from, &["reopen"]).await?;
     let totals = [total(&from).await?, total(&to).await?];
     ensure!(totals == [TOTAL; 2], "the totals are {totals:?}, not {TOTAL}");
     let alarms = from.status(0).await?.alarms;

@@ -30,7 +30,7 @@ pub async fn fill(cluster: &Cluster, value: &'static str) -> anyhow::Result<()> 
 
 /// Counts the keys written by [`fill`] that have this value.
 pub async fn count(cluster: &Cluster, value: &str) -> anyhow::Result<usize> {
-    let listed = kvctl_ok(cluster, &["scan", "--values", "k"]).await?;
+    let listed = kvctl_ok(cluster, &["scan", "--values", "k", "--bypass-closure"]).await?;
     Ok(listed.lines().filter(|line| line.ends_with(&format!("\t{value}"))).count())
 }
 
@@ -221,7 +221,8 @@ async fn a_restore_is_noticed_although_no_token_followed_the_lost_write() -> any
 
     source.client().put(b"lost", "v".into(), &PutOptions::default()).await?;
     let copied = async {
-        while target.client().get(b"lost", Default::default()).await?.into_value().is_none() {}
+        let admin = target.client().bypassing_closure();
+        while admin.get(b"lost", Default::default()).await?.into_value().is_none() {}
         while !matches!(watch.next().await, Some(Ok(Watched::Put { key, .. })) if key == "lost") {}
         anyhow::Ok(())
     };

@@ -27,6 +27,7 @@ mod bulk_delete;
 mod busy_drain;
 mod busy_moves;
 mod clock;
+mod closure;
 mod compaction;
 mod confirmed_reads;
 mod corrupt_replicas;

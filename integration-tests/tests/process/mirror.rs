@@ -41,7 +41,7 @@ const THROTTLE: [&str; 2] = ["--bytes-per-second", "1MiB"];
 const SYNCED: &str = "is complete; following it";
 
 /// Returns the `kvctl mirror` argument that identifies a cluster.
-fn cluster_argument(cluster: &Cluster) -> String {
+pub(crate) fn cluster_argument(cluster: &Cluster) -> String {
     match cluster.credentials() {
         Some(credentials) => credentials.directory.display().to_string(),
         None => cluster.addresses().join(","),
@@ -96,7 +96,7 @@ async fn wait_token(client: &Client, last: &Value) -> anyhow::Result<Value> {
 
 /// Returns all keys with their values and metadata, with the versions zeroed.
 async fn contents(cluster: &Cluster) -> anyhow::Result<Vec<ListedKey>> {
-    let client = cluster.routing_client(CALL_DEADLINE).await?;
+    let client = cluster.routing_client(CALL_DEADLINE).await?.bypassing_closure();
     let keys: Vec<ListedKey> = client.scan(ScanOptions::default()).try_collect().await?;
     Ok(keys.into_iter().map(|key| ListedKey { version: 0, ..key }).collect())
 }
@@ -179,7 +179,7 @@ async fn a_cluster_under_load_is_cut_over_to_another_partition_count_without_los
         ClusterOptions { nodes: 2, zones: 1, partitions: 64, ..ClusterOptions::default() };
     let to = Cluster::start(options).await?;
     let client = from.routing_client(CALL_DEADLINE).await?;
-    let other = to.routing_client(CALL_DEADLINE).await?;
+    let other = to.routing_client(CALL_DEADLINE).await?.bypassing_closure();
     put_static_keys(&from).await?;
     client.put(b"\xff\x00/", vec![7; 1 << 20].into(), &PutOptions::default()).await?;
     let ledger = Arc::new(Ledger::default());
@@ -250,7 +250,7 @@ async fn a_mirror_that_resumes_after_the_cutover_overwrites_nothing() -> anyhow:
     let mut stopped = spawn_mirror(&from, &to)?;
     kvctl_ok(&from, &["put", "key", "first"]).await?;
     wait_for("the first value", COPY_DEADLINE, async || {
-        kvctl_ok(&to, &["get", "key"]).await.map_err(|error| error.to_string())
+        kvctl_ok(&to, &["get", "key", "--bypass-closure"]).await.map_err(|error| error.to_string())
     })
     .await?;
     let dir = tempfile::tempdir()?;

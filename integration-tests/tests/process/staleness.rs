@@ -100,7 +100,7 @@ async fn a_mirror_reports_its_lag_while_its_destination_hangs_and_then_continues
     mirror.wait_stderr("s behind, still copying").await?;
     target.node(0).resume()?;
     wait_for("the key", READY_DEADLINE, async || {
-        let found = target.client().get(b"k", Default::default()).await;
+        let found = target.client().bypassing_closure().get(b"k", Default::default()).await;
         found.is_ok_and(|it| it.into_value().is_some()).then_some(()).ok_or_else(|| mirror.stderr())
     })
     .await?;

@@ -28,7 +28,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Backup and data transfer commands",
-        &["backup", "restore", "undo", "export", "import", "mirror"],
+        &["backup", "restore", "undo", "export", "import", "mirror", "reopen"],
     ),
     ("Access control commands", &["credentials", "token", "limit"]),
     ("Maintenance commands", &["settings", "read-only", "upgrade", "scrub", "compact", "recover"]),

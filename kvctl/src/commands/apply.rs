@@ -19,7 +19,7 @@ use serde_json::json;
 pub(super) use self::converge::{Convergence, Drains, Options};
 use self::difference::Difference;
 use self::discovery::Discovery;
-pub(super) use self::discovery::find_or_create;
+pub(super) use self::discovery::{Creation, find_or_create};
 pub(super) use self::file::{ClusterFile, DeclaredNode};
 pub(super) use self::observation::Observation;
 pub(super) use self::waiting::Waiting;
@@ -44,6 +44,9 @@ pub struct Args {
     /// Create the cluster from the nodes at --endpoints, unless it exists or the file has a cluster_id.
     #[arg(long)]
     create: bool,
+    /// If the cluster is created, reject clients until `kvctl restore` or `kvctl mirror` has filled it.
+    #[arg(long, requires = "create")]
+    filling: bool,
     /// Drain or replace the members that are not in the file.
     #[arg(long)]
     drain: bool,
@@ -92,7 +95,9 @@ async fn apply(globals: &Globals, path: &Path, args: &Args) -> Result<(), Failur
             Globals { endpoints, ..globals.clone() }
         }
         Discovery::Empty(_) | Discovery::Cluster { .. } => {
-            find_or_create(globals, &file, args.create, &mut waiting).await?
+            let creation =
+                if args.create { Creation::permitted(args.filling) } else { Creation::Forbidden };
+            find_or_create(globals, &file, creation, &mut waiting).await?
         }
     };
 

@@ -83,6 +83,9 @@ struct Up {
     /// Serve the Redis protocol on each node, at its client port plus 2.
     #[arg(long)]
     redis: bool,
+    /// If the cluster is created, reject clients until `kvctl restore` or `kvctl mirror` has filled it.
+    #[arg(long)]
+    filling: bool,
     #[command(flatten)]
     place: DirArg,
     /// Path to the kvnode binary [default: next to kvctl, then in PATH].
@@ -215,6 +218,9 @@ async fn run_up(globals: &Globals, args: Up) -> Result<(), Failure> {
             if args.redis && !manifest.redis {
                 return Err(created_without(&layout, "--redis"));
             }
+            if args.filling && !manifest.filling {
+                return Err(created_without(&layout, "--filling"));
+            }
 
             if !args.node_arguments.is_empty() {
                 manifest.node_arguments = args.node_arguments;
@@ -229,7 +235,8 @@ async fn run_up(globals: &Globals, args: Up) -> Result<(), Failure> {
                 partitions: args.partitions.unwrap_or(256),
                 redis: args.redis,
             };
-            let manifest = Manifest::new(&shape, args.node_arguments)?;
+            let mut manifest = Manifest::new(&shape, args.node_arguments)?;
+            manifest.filling = args.filling;
             if args.secure && layout.security().is_none() {
                 layout = layout.secure(&manifest)?;
             }

@@ -202,7 +202,7 @@ async fn list(
     // Partition order is cheaper than key order, and can also resume after a key.
     let options =
         ScanOptions { prefix, after, order: ScanOrder::Partition, ..ScanOptions::default() };
-    let client = globals.client().pin().await?;
+    let client = globals.client().bypassing_closure().pin().await?;
     output::note(SPLIT_WARNING);
     Ok(Listing::begin(client, options.into(), partial).await)
 }

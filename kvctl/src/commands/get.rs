@@ -26,6 +26,9 @@ pub struct Args {
     /// Print nothing if the key still has this version; * matches any existing version.
     #[arg(long, value_name = "VERSION", value_parser = parse_if_none_match)]
     if_none_match: Option<ReadCondition>,
+    /// Read even if the cluster is being filled or is retired; needs an admin token.
+    #[arg(long)]
+    bypass_closure: bool,
 }
 
 /// JSON output of `get`. The value is always given as base64url, and also as text if it is UTF-8.
@@ -50,7 +53,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let key = key_of(args.key, args.key_base64)?;
     let condition = args.if_none_match.unwrap_or_default();
     let options = GetOptions { consistency: args.consistency, condition };
-    let response = globals.client().get(&key, options).await?;
+    let response = globals.reader(args.bypass_closure).get(&key, options).await?;
     match response {
         GetAnswer::Found(value) => match globals.output {
             Format::Table if std::io::stdout().is_terminal() => {

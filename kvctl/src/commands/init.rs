@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvapi::closure::ClosureState;
 use kvapi::seeds::SeedState;
-use kvapi::{Client, ClientError, InitRequest, RedundancyStatus};
+use kvapi::{Client, ClientError, InitAnswer, InitRequest, RedundancyStatus};
 use placement::TokenPolicy;
 
 use crate::capacity;
@@ -56,6 +57,9 @@ pub struct Args {
     /// Raise it for slow disks or distant zones [default: 800ms].
     #[arg(long, value_parser = throttle::parse_span, value_name = "DURATION")]
     election_timeout: Option<Duration>,
+    /// Reject clients until `kvctl restore` or `kvctl mirror` has filled the cluster.
+    #[arg(long)]
+    filling: bool,
     /// Succeed without changes if the nodes already belong to a cluster.
     #[arg(long)]
     if_needed: bool,
@@ -120,13 +124,21 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         election_timeout_ms: args.election_timeout.map(throttle::millis),
         ..InitRequest::new(initial_nodes)
     };
-    let response = match client.init(&request).await {
+    let response = match bootstrap(&client, &request, args.filling).await {
         Err(error) if args.if_needed && error.is_already_initialised() => {
             output::note("the nodes already belong to a cluster; nothing was changed");
             return Ok(());
         }
         response => response?,
     };
+
+    // An interrupted bootstrap is resumed with its original options.
+    if args.filling && client.closure().await? == ClosureState::Open {
+        let message =
+            "the cluster serves clients, because its creation had begun without --filling";
+        return Err(Failure::new(Exit::Conflict, message)
+            .with_hint("start `kvctl restore` or `kvctl mirror` now, which closes it"));
+    }
 
     // A node that has just started waits before its first election.
     let timeout = globals.timeout + 2 * args.election_timeout.unwrap_or_default();
@@ -161,6 +173,14 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             output::text(&format!("cluster {id}, epoch {epoch}, nodes {}\n", names.join(" ")))
         }
     }
+}
+
+pub async fn bootstrap(
+    client: &Client,
+    request: &InitRequest,
+    is_filling: bool,
+) -> Result<InitAnswer, ClientError> {
+    if is_filling { client.init_filling(request).await } else { client.init(request).await }
 }
 
 fn confirm_too_few_nodes(count: usize, wanted: usize, is_confirmed: bool) -> Result<(), Failure> {

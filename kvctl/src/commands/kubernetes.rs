@@ -15,7 +15,7 @@ use kvapi::{Endpoint, Scheme};
 use placement::NodeName;
 
 use self::api::{Api, Pod};
-use super::apply::{ClusterFile, Convergence, Drains, Options, Waiting, find_or_create};
+use super::apply::{ClusterFile, Convergence, Creation, Drains, Options, Waiting, find_or_create};
 use super::plan::Overrides;
 use crate::credentials::parse_host;
 use crate::exit::Failure;
@@ -42,6 +42,9 @@ pub struct Args {
     /// Leave the CA and the nodes' certificates to another issuer, such as cert-manager.
     #[arg(long)]
     external_certificates: bool,
+    /// If the cluster is created, reject clients until a restore or a mirror has filled it.
+    #[arg(long)]
+    filling: bool,
     #[command(subcommand)]
     command: Command,
 }
@@ -77,6 +80,7 @@ struct Release {
     api: Api,
     name: String,
     file: ClusterFile,
+    creation: Creation,
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
@@ -86,7 +90,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
 
 async fn run_job(globals: &Globals, args: Args) -> Result<(), Failure> {
     let file = ClusterFile::read(&args.file)?;
-    let mut release = Release { api: Api::in_cluster()?, name: args.name, file };
+    let creation = Creation::permitted(args.filling);
+    let mut release = Release { api: Api::in_cluster()?, name: args.name, file, creation };
     release.file.cluster_id = secrets::recorded_cluster_id(&release).await?;
     let host_names = (!args.external_certificates).then_some(&args.host_names[..]);
 
@@ -148,7 +153,7 @@ impl Release {
         let mut waiting = Waiting::new(POD_TIMEOUT);
         let globals = self.connect(globals, &mut waiting).await?;
 
-        let found = find_or_create(&globals, &self.file, true, &mut waiting).await;
+        let found = find_or_create(&globals, &self.file, self.creation, &mut waiting).await;
         let members = found.map_err(|failure| secrets::explain_record(self, failure))?;
         let status = waiting.retry(async || Ok(members.client().status().await?)).await?;
 

@@ -27,9 +27,9 @@ pub struct Args {
     /// Source cluster: comma-separated node addresses, or its credentials directory.
     from: String,
     /// Destination cluster, in the same form as FROM. It must be empty on the first run, and can
-    /// have any size.
+    /// have any size. It rejects clients until the cutover.
     to: String,
-    /// When TO has caught up, make FROM read-only so that you can switch applications to TO.
+    /// When TO has caught up, retire FROM and open TO, so that you can switch applications to TO.
     #[arg(long)]
     cut_over: bool,
     /// Continue after FROM was recovered from a lost majority, restored from disk snapshots, or has
@@ -51,6 +51,8 @@ struct CutOverSummary<'a> {
     /// Number of records in that comparison.
     records: u64,
     digest: String,
+    /// Whether FROM rejects reads too. Below feature level 19, it is only read-only.
+    retired: bool,
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
@@ -70,7 +72,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         return Ok(mirror.follow().await?);
     }
 
-    let CutOver { paused, paused_before, compared, last } = mirror.cut_over().await?;
+    let CutOver { paused, paused_before, compared, is_source_retired, last } =
+        mirror.cut_over().await?;
     let summary = CutOverSummary {
         from: &from,
         to: &to,
@@ -78,7 +81,19 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         paused_before_ms: paused_before.as_millis(),
         records: compared.records,
         digest: compared.sum.to_string(),
+        retired: is_source_retired,
     };
+
+    let (state, way_back) = match is_source_retired {
+        true => ("retired", "`kvctl reopen`"),
+        false => ("read-only", "`kvctl read-only off`"),
+    };
+    if !is_source_retired {
+        output::note(&format!(
+            "warning: {from} is below feature level 19, so it keeps serving its old values to \
+             readers that have not switched"
+        ));
+    }
 
     // Print before the final comparison, so that applications can switch without waiting for it.
     match globals.output {
@@ -86,7 +101,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Format::Table => output::text(
             &[
                 entry("cut over", &format!("{to} has all data: switch your applications to it")),
-                entry("read-only", &format!("{from}, until `kvctl read-only off`")),
+                entry(state, &format!("{from}, until {way_back}")),
                 entry("paused", &format!("writes, for {} ms so far", summary.paused_ms)),
             ]
             .concat(),
@@ -95,8 +110,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
 
     let same = last.compare().await.map_err(|error| {
         Failure::from(error).with_hint(format!(
-            "{from} has all data up to the cutover; to return to it, run `kvctl read-only off` \
-             there"
+            "{from} has all data up to the cutover; to return to it, run {way_back} there"
         ))
     })?;
     let records = output::count(same.records, "record");

@@ -24,7 +24,7 @@ pub struct Args {
 enum Switch {
     /// Serve reads and reject writes.
     On,
-    /// Accept writes again.
+    /// Accept writes again. This also reopens a retired cluster.
     Off,
 }
 

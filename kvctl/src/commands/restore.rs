@@ -201,7 +201,7 @@ async fn restore(globals: &Globals, args: &Args, backup: &Backup) -> Result<(), 
                 (content, records_lost, records_expired, is_resumed)
             }
             Restored::Part { remaining } => {
-                output::note("Keep clients away until the remaining parts are complete.");
+                output::note("The restore is finished once the remaining parts are complete.");
                 return print_part(globals, part, &remaining, None);
             }
         };

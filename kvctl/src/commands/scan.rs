@@ -42,6 +42,9 @@ pub struct Args {
     /// Skip and report unavailable partitions.
     #[arg(long)]
     partial: bool,
+    /// Read even if the cluster is being filled or is retired; needs an admin token.
+    #[arg(long)]
+    bypass_closure: bool,
 }
 
 /// JSON output for one key. Bytes are always given as base64url, and also as text if they are
@@ -85,7 +88,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         scan = scan.before(key.into_vec());
     }
 
-    let mut keys = Listing::begin(globals.client(), scan, args.partial).await;
+    let mut keys = Listing::begin(globals.reader(args.bypass_closure), scan, args.partial).await;
     let mut stdout = BufWriter::new(io::stdout().lock());
     while let Some(found) = keys.next().await? {
         let line = match globals.output {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use comfy_table::Cell;
 use kvapi::admin::{RedundancyStatus, Usage};
-use kvapi::alarms::{ActiveAlarm, AlarmKind};
+use kvapi::alarms::{ActiveAlarm, AlarmKind, WarningKind};
 use kvapi::balance::{BALANCE_PATH, BalanceReport};
 use kvapi::changes::Recording;
 use kvapi::last_backup::LastBackup;
@@ -135,7 +135,10 @@ fn screen(
     let alarming =
         |label| unwrapped_entry(label, &availability.now).replacen(label, &output::red(label), 1);
 
+    let has_warning = |kind| warnings.iter().flatten().any(|warning| warning.kind() == Some(kind));
     let mut text = match (availability.is_full, status.read_only_until_ms) {
+        (true, _) if has_warning(WarningKind::ClusterRetired) => alarming("RETIRED"),
+        (true, _) if has_warning(WarningKind::ClusterFilling) => alarming("FILLING"),
         (true, None) => unwrapped_entry("available", &availability.now),
         (true, Some(_)) => alarming("READ-ONLY"),
         (false, _) => alarming("UNAVAILABLE"),

@@ -37,6 +37,9 @@ pub struct Manifest {
     /// Whether each node gets a Redis port.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub redis: bool,
+    /// Whether the cluster is bootstrapped as filling.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub filling: bool,
     /// Additional arguments for each node.
     pub node_arguments: Vec<String>,
     pub nodes: Vec<DevNode>,
@@ -119,6 +122,7 @@ impl Manifest {
             zones: shape.zones,
             partitions: shape.partitions,
             redis: shape.redis,
+            filling: false,
             node_arguments,
             nodes: Vec::new(),
         };

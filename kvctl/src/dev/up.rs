@@ -192,7 +192,7 @@ async fn bootstrap_if_needed(
         ));
     }
 
-    match client.init(&request).await {
+    match crate::commands::init::bootstrap(&client, &request, manifest.filling).await {
         Ok(response) => {
             note(&format!("initialised cluster {}, epoch {}", response.cluster_id, response.epoch));
             if capacity::is_crowded(manifest.partitions, initial_nodes.len()) {

@@ -14,7 +14,8 @@ use super::discards::Discards;
 use super::marker::{KEY, Marker};
 use super::{Mirror, Side};
 use crate::Error;
-use crate::restore::{reject_unfinished_restore, require_empty};
+use crate::filling::{Filling, reject_if_filling};
+use crate::restore::reject_unfinished_restore;
 
 /// Minimum interval between saves of the resume token.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
@@ -24,6 +25,8 @@ const RESTORED: &str = "restored from disk snapshots";
 /// The other run may be a cutover, which a restart of this run would end.
 const TAKEN_OVER_HINT: &str =
     "if the other run is still active, let it finish: running this command again would stop it";
+const NOT_EMPTY_HINT: &str = "if the cutover has already completed, there is nothing to do; \
+    otherwise mirror into a new cluster";
 
 /// The exclusive right to write to a mirror's destination.
 #[derive(Debug)]
@@ -35,6 +38,8 @@ pub struct Claim {
     saved_at: Instant,
     /// A resume token that is newer than the stored token.
     unsaved: Option<String>,
+    /// Whether this run has created the marker.
+    is_first: bool,
 }
 
 /// What a run keeps of the previous run's marker.
@@ -48,8 +53,8 @@ enum Kept {
 }
 
 impl Claim {
-    /// Claims the destination, which must be empty or already a mirror of the same source.
-    pub async fn acquire(mirror: &Mirror) -> Result<Self, Error> {
+    /// Claims and closes the destination, which must be empty or already a mirror of the same source.
+    pub async fn acquire(mirror: &Mirror, filling: &Filling<'_>) -> Result<Self, Error> {
         let Mirror { from, to, .. } = mirror;
         let of = from.client().status().await?.cluster_id;
         if to.client().status().await?.cluster_id == of {
@@ -63,6 +68,7 @@ impl Claim {
             let message = format!("{} is itself a mirror that has not been cut over", from.name);
             return Err(Error::conflict(message));
         }
+        reject_if_filling(from.client()).await?;
 
         let mut claim = Self {
             client: to.client().clone(),
@@ -71,25 +77,70 @@ impl Claim {
             version: 0,
             saved_at: Instant::now(),
             unsaved: None,
+            is_first: false,
         };
         match Marker::read(to.client()).await? {
             Some((found, _)) if found.of != claim.marker.of => {
                 let message = format!("{} is a mirror of another cluster, {}", to.name, found.of);
-                return Err(Error::conflict(message).with_hint(format!("mirror into a new cluster; if the old source is lost, run `kvctl del {KEY}` on the destination and use it instead")));
+                return Err(Error::conflict(message).with_hint(
+"mirror into a new cluster; if the old source is lost, run `kvctl reopen` on the \
+                     destination and use it instead"));
             }
             Some((found, _)) => {
                 let kept = what_to_keep(mirror, &found).await?;
                 claim.take_over(mirror, found.run, kept).await?;
             }
             None => {
-                let hint = "if the cutover has already completed, there is nothing to do; \
-                    otherwise mirror into a new cluster";
-                require_empty(to.client(), hint).await?;
-                let written = claim.put_first(mirror, Precondition::Absent).await;
-                written.map_err(|error| claim.map_error(error))?;
+                if let Some(not_empty) = filling.find_other_key(NOT_EMPTY_HINT).await? {
+                    return Err(not_empty);
+                }
+                claim.is_first = true;
             }
         }
-        Ok(claim)
+
+        let closed = claim.close_and_check(mirror, filling).await;
+        if closed.is_err() {
+            claim.withdraw(filling).await;
+        }
+        closed.map(|()| claim)
+    }
+
+    /// Closes the destination, and makes sure that no client has written before that.
+    async fn close_and_check(
+        &mut self,
+        mirror: &Mirror,
+        filling: &Filling<'_>,
+    ) -> Result<(), Error> {
+        if self.is_first {
+            filling.close_unclaimed().await?;
+            self.marker.unchecked = true;
+            let written = self.put_first(mirror, Precondition::Absent).await;
+            written.map_err(|error| self.map_error(error))?;
+        }
+
+        filling.close(self.marker.run).await?;
+        if let Err(taken_over) = self.check().await {
+            filling.reopen_unless_claimed().await?;
+            return Err(taken_over);
+        }
+        if !self.marker.unchecked {
+            return Ok(());
+        }
+
+        if let Some(not_empty) = filling.find_other_key(NOT_EMPTY_HINT).await? {
+            let is_deleted = filling.delete_marker(self.version).await?;
+            return Err(if is_deleted { not_empty } else { self.taken_over_error() });
+        }
+        self.marker.unchecked = false;
+        self.save().await
+    }
+
+    /// Ends a mirror that has copied no key, unless it is older than this run or has been in sync.
+    pub async fn withdraw(&self, filling: &Filling<'_>) {
+        if self.is_first && !self.marker.is_synced() {
+            let claim = kvapi::claim::Claim { key: KEY, run: self.marker.run };
+            filling.withdraw(|value| claim.holds(value)).await;
+        }
     }
 
     /// Replaces the marker of an earlier run. That run may still be active, and then changes its
@@ -105,7 +156,9 @@ impl Claim {
                 Kept::Progress => {}
                 Kept::Evidence => self.marker.start_over(),
                 Kept::Nothing(discards) => {
+                    let unchecked = self.marker.unchecked;
                     self.marker = Marker::new(self.marker.of.clone());
+                    self.marker.unchecked = unchecked;
                     self.marker.source_discards = Some(discards.clone());
                 }
             }
@@ -251,10 +304,19 @@ impl Claim {
         Item::new(KEY.as_bytes(), Some(content))
     }
 
-    /// Deletes the marker key, which makes the destination an ordinary cluster.
+    /// Deletes the marker key, which opens the destination to clients.
     pub async fn release(&self) -> Result<(), Error> {
-        self.client.delete(KEY.as_bytes(), Precondition::Version(self.version)).await?;
-        Ok(())
+        let hint = format!(
+            "run `kvctl check` on {}: if it is still a mirror, run the same command again; if it \
+             only rejects clients, run `kvctl reopen` there",
+            self.name
+        );
+        match self.client.delete(KEY.as_bytes(), Precondition::Version(self.version)).await {
+            Err(error) if error.kind() == ErrorKind::OutcomeUnknown => {
+                Err(Error::from(error).with_hint(hint))
+            }
+            deleted => Ok(deleted.map(drop)?),
+        }
     }
 
     fn taken_over_error(&self) -> Error {

@@ -1,6 +1,7 @@
 //! Copies individual keys with their current values.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use backup_format::Position;
@@ -64,6 +65,7 @@ impl Mirror {
 
     /// Writes to the destination, and retries through any outage.
     pub(super) async fn write(&self, ops: Vec<BatchOp>) -> Result<(), Error> {
+        self.has_written.fetch_or(!ops.is_empty(), Ordering::SeqCst);
         let write = || async { Ok(bulk::execute(&self.writer(), ops.clone()).await?) };
         with_retries(&self.to, self.observer.as_ref(), write).await
     }

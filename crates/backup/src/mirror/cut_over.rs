@@ -1,4 +1,4 @@
-//! The cutover, after which the destination has all data and the source rejects writes.
+//! The cutover, after which the destination has all data and the source rejects clients.
 //!
 //! Reading both clusters in full takes too long to block clients. Writes are therefore paused
 //! twice, each time only until the remaining changes are copied and one cluster has taken
@@ -8,6 +8,7 @@
 use std::time::{Duration, Instant};
 
 use backup_format::{ContentDigest, Item};
+use kvapi::closure::ClosureState;
 use kvapi::moment::RemoteClock;
 use kvapi::upkeep::{READ_ONLY_PATH, ReadOnlyAnswer, ReadOnlyRequest};
 use kvapi::{ErrorKind, words};
@@ -60,6 +61,8 @@ pub struct CutOver {
     pub paused_before: Duration,
     /// The digest that both clusters had in the first pause.
     pub compared: ContentDigest,
+    /// Whether the source rejects reads too. Below feature level 19, it is only read-only.
+    pub is_source_retired: bool,
     /// The final snapshots of both clusters, which the caller should compare.
     pub last: Snapshots,
 }
@@ -142,8 +145,8 @@ impl Mirror {
             paused_before.as_millis()
         ));
 
-        let (last, paused) = self.stop(changes, claim, lag).await?;
-        Ok(CutOver { paused, paused_before, compared, last })
+        let (last, paused, is_source_retired) = self.stop(changes, claim, lag).await?;
+        Ok(CutOver { paused, paused_before, compared, is_source_retired, last })
     }
 
     /// Compares snapshots of both clusters. Returns their common digest, and the duration of the
@@ -224,14 +227,16 @@ impl Mirror {
         Ok((Snapshots { mirror, from, to, claim, alive_at_ms }, paused))
     }
 
-    /// Stops writes to the source permanently once the destination has caught up. Returns the
-    /// snapshots, and the time until the destination could accept writes.
+    /// Retires the source once the destination has caught up, and opens the destination. Returns the
+    /// snapshots, the time until the destination could accept writes, and whether the source is retired.
     async fn stop(
         &self,
         changes: &Changes,
         claim: &mut Claim,
         lag: &mut Lag,
-    ) -> Result<(Snapshots, Duration), Stop> {
+    ) -> Result<(Snapshots, Duration, bool), Stop> {
+        let was_open =
+            self.from.client().closure().await.map_err(Error::from)? == ClosureState::Open;
         self.catch_up(changes, claim, lag).await?;
         let (clock, alive_at_ms) = self.read_clocks().await?;
         let before = self.write_mode().await?;
@@ -256,25 +261,29 @@ impl Mirror {
             });
             let to = to.await?;
 
+            // The source must stop serving reads before the destination accepts a write.
+            let is_retired = self.set_source_closure(claim, ClosureState::Retired).await?;
+
             // Delete the marker, so that no later mirror run overwrites what clients write to the
             // destination.
             claim.release().await?;
-            Ok(to)
+            Ok((to, is_retired))
         };
 
-        let to = match stopped.await {
-            Ok(to) => to,
+        let (to, is_retired) = match stopped.await {
+            Ok(stopped) => stopped,
             Err(stop) => {
                 // Restore the previous mode explicitly, because the failed step may have stopped
                 // writes without an expiry.
-                if self
-                    .set_write_mode(claim, clock, before)
-                    .await
-                    .is_err_and(|it| it.kind != ErrorKind::Conflict)
-                {
+                let mut restored = self.set_write_mode(claim, clock, before).await.map(drop);
+                // Accepting writes has reopened the source already.
+                if restored.is_ok() && was_open && before != WriteMode::Accepted {
+                    restored = self.set_source_closure(claim, ClosureState::Open).await.map(drop);
+                }
+                if restored.is_err_and(|it| it.kind != ErrorKind::Conflict) {
                     let name = &self.from.name;
                     self.observer.note(&format!(
-                        "{name} may still be read-only; run `kvctl read-only off` there to \
+                        "{name} may still be read-only or retired; run `kvctl read-only off` there to \
                          accept writes again"
                     ));
                 }
@@ -284,7 +293,13 @@ impl Mirror {
 
         let mirror = self.clone();
         let claim = claim.record();
-        Ok((Snapshots { mirror, from: None, to, claim, alive_at_ms }, began.elapsed()))
+        Ok((Snapshots { mirror, from: None, to, claim, alive_at_ms }, began.elapsed(), is_retired))
+    }
+
+    /// Returns `false` if the source is below feature level 19, and so stays open.
+    async fn set_source_closure(&self, claim: &Claim, state: ClosureState) -> Result<bool, Error> {
+        claim.check().await?;
+        Ok(self.from.client().set_closure(state).await?)
     }
 
     /// Copies changes until one round takes less than [`CATCH_UP_ROUND_MAX`].

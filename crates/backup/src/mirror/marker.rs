@@ -20,6 +20,9 @@ pub struct Marker {
     pub of: String,
     /// ID of the run that may write.
     pub run: u64,
+    /// Set until the closed destination is known to be empty. No key is copied before that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unchecked: bool,
     /// The watch's resume token. `None` until a comparison of both clusters has completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     token: Option<String>,

@@ -2,7 +2,7 @@
 
 use backup_format::Manifest;
 use futures_util::TryStreamExt;
-use kvapi::{Client, ScanOptions, words};
+use kvapi::{Client, words};
 
 use crate::catalog::Backup;
 use crate::inventory::Inventory;
@@ -97,14 +97,4 @@ pub(super) fn require_temp_space(needed: u64) -> Result<u64, Error> {
         );
         Error::other(message).with_hint("set TMPDIR to a directory with more space")
     })
-}
-
-/// Fails if the cluster has any key.
-pub async fn require_empty(client: &Client, hint: &str) -> Result<(), Error> {
-    let options = ScanOptions { keys_only: true, page_keys: 1, ..ScanOptions::default() };
-    let (keys, _) = client.scan_page(&options).await?;
-    let Some(found) = keys.first() else { return Ok(()) };
-    let key = words::shortened(&words::printable(&found.key), 40);
-    let message = format!("the cluster is not empty: it contains the key {key}");
-    Err(Error::conflict(message).with_hint(hint))
 }

@@ -7,6 +7,7 @@
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use backup_format::{Item, Sorted, Sorter};
 use bytes::{Bytes, BytesMut};
@@ -45,6 +46,8 @@ pub(super) struct Loader {
     pub concurrency: usize,
     /// Limits the requests of all lanes.
     pub requests: Semaphore,
+    /// The requests with records that may have taken effect.
+    pub writes: AtomicUsize,
     pub observer: Arc<dyn Observer>,
 }
 
@@ -187,9 +190,11 @@ impl Loader {
             Step::Report(advance) => return Ok(Some(advance)),
         };
         let _permit = self.requests.acquire().await;
+        self.writes.fetch_add(1, Ordering::SeqCst);
         match self.client.restore_near(&first_key, self.above, body).await {
             Ok(()) => Ok(None),
             Err(error) if error.problem().is_some_and(|it| it.status == 413) => {
+                self.writes.fetch_sub(1, Ordering::SeqCst);
                 Err(Error::from(error).with_hint(
                     "start the nodes with the --value-bytes-max of the cluster that was backed up",
                 ))

@@ -11,9 +11,9 @@ use kvapi::claim::RESTORE_KEY;
 use kvapi::{Client, GetOptions, Precondition, ProblemCode, PutOptions};
 use serde::{Deserialize, Serialize};
 
-use super::checks::require_empty;
 use super::expected::Expected;
 use super::lane::Advance;
+use crate::filling::Filling;
 use crate::{Error, Part, RestoreRequest};
 
 /// The value of the marker key.
@@ -26,6 +26,9 @@ pub(super) struct Marker {
     ranges: Option<usize>,
     /// A random ID that fences the writes of earlier attempts. All parts share it.
     pub run: u64,
+    /// Set until the closed cluster is known to be empty. No part stores records before that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    unchecked: bool,
     /// Has no parts if another version wrote the marker.
     #[serde(default, rename = "progress_v2")]
     pub progress: Progress,
@@ -73,57 +76,61 @@ pub(super) async fn read(client: &Client) -> Result<Option<Stored>, Error> {
     Ok(Some(Stored { marker, value: value.bytes, version: value.version }))
 }
 
-/// Takes over a part. The cluster must be empty, or have an unfinished restore of the same backup.
-/// Also returns whether an earlier process had started that part.
+/// Takes over a part, and closes the cluster. The cluster must be empty, or have an unfinished restore of
+/// the same backup. Also returns whether an earlier process had started that part.
 pub(super) async fn begin(
-    client: &Client,
+    filling: &Filling<'_>,
     backup: &str,
     part: Part,
     fresh: &Progress,
 ) -> Result<(Stored, Ownership, bool), Error> {
     let owner = rand::random::<u64>().max(1);
+    let (run, is_resumed) = take_part(filling, backup, (part, owner), fresh).await?;
+    let ownership = Ownership { part, run, owner };
+
+    let closed = ownership.close_and_check(filling).await;
+    if closed.is_err() && !is_resumed {
+        ownership.withdraw(filling).await;
+    }
+    Ok((closed?, ownership, is_resumed))
+}
+
+/// Records the owner of a part in the marker. Returns the run, and whether the part had been started.
+async fn take_part(
+    filling: &Filling<'_>,
+    backup: &str,
+    (part, owner): (Part, u64),
+    fresh: &Progress,
+) -> Result<(u64, bool), Error> {
+    let client = filling.client;
     loop {
         let found = read(client).await?;
+        let is_first = found.is_none();
         let precondition = found.as_ref().map_or(Precondition::Absent, Stored::precondition);
         let (mut marker, is_resumed) = match found {
-            Some(stored) => {
-                let started = stored.marker.progress.parts.len();
-                if stored.marker.backup != backup {
+            Some(Stored { marker, .. }) => {
+                let started = marker.progress.parts.len();
+                if marker.backup != backup {
                     let hint = "finish that restore, or restore into a new cluster";
-                    return Err(unfinished(&stored.marker).with_hint(hint));
+                    return Err(unfinished(&marker).with_hint(hint));
                 }
-                match stored.marker.progress.parts.get(part.index).filter(|_| started == part.count)
-                {
+                match marker.progress.parts.get(part.index).filter(|_| started == part.count) {
                     // Another part may be comparing, and needs the marker to stay the same.
-                    Some(own) if own.is_complete => {
-                        let run = stored.marker.run;
-                        return Ok((stored, Ownership { part, run, owner }, true));
-                    }
-                    Some(&PartProgress { owner, .. }) => (stored.marker, owner != 0),
-                    None if started <= 1 => (Marker::new(backup, fresh), true),
+                    Some(own) if own.is_complete => return Ok((marker.run, true)),
+                    Some(&PartProgress { owner, .. }) => (marker, owner != 0),
+                    None if started <= 1 => (Marker::new(backup, fresh, marker.unchecked), true),
                     None => {
                         let hint = format!("resume each of its parts with --part NUMBER/{started}");
-                        return Err(unfinished(&stored.marker).with_hint(hint));
+                        return Err(unfinished(&marker).with_hint(hint));
                     }
                 }
             }
-            None => {
-                let hint = match part.count {
-                    1 => {
-                        "restore into a new cluster, or bring keys back into this cluster with `kvctl undo`"
-                    }
-                    _ => {
-                        "if another part has printed `the cluster matches the backup`, the restore is \
-                          complete; otherwise restore into a new cluster"
-                    }
-                };
-                match require_empty(client, hint).await {
-                    Ok(()) => (Marker::new(backup, fresh), false),
-                    // Another part has started in the meantime.
-                    Err(_) if read(client).await?.is_some() => continue,
-                    Err(error) => return Err(error),
-                }
-            }
+            None => match filling.find_other_key(not_empty_hint(part)).await? {
+                None => (Marker::new(backup, fresh, true), false),
+                // Another part has started in the meantime.
+                Some(_) if read(client).await?.is_some() => continue,
+                Some(not_empty) => return Err(not_empty),
+            },
         };
 
         marker.progress.parts[part.index].owner = owner;
@@ -132,13 +139,78 @@ pub(super) async fn begin(
         }
 
         let run = marker.run;
-        if let Some(stored) = write(client, marker, precondition).await? {
-            return Ok((stored, Ownership { part, run, owner }, is_resumed));
+        let written = async {
+            if is_first {
+                filling.close_unclaimed().await?;
+            }
+            write(client, marker, precondition).await
+        };
+        match written.await {
+            Ok(Some(_)) => return Ok((run, is_resumed)),
+            Ok(None) => {}
+            Err(error) => {
+                if is_first {
+                    Ownership { part, run, owner }.withdraw(filling).await;
+                }
+                return Err(error);
+            }
+        }
+    }
+}
+
+fn not_empty_hint(part: Part) -> &'static str {
+    match part.count {
+        1 => "restore into a new cluster, or bring keys back into this cluster with `kvctl undo`",
+        _ => {
+            "if another part has printed `the cluster matches the backup`, the restore is \
+             complete; otherwise restore into a new cluster"
         }
     }
 }
 
 impl Ownership {
+    /// Closes the cluster, and makes sure that no client has written before that.
+    async fn close_and_check(&self, filling: &Filling<'_>) -> Result<Stored, Error> {
+        filling.close(self.run).await?;
+        loop {
+            let Some(stored) = read(filling.client).await? else {
+                filling.reopen_unless_claimed().await?;
+                return Err(taken_over());
+            };
+            if stored.marker.run != self.run {
+                return Err(taken_over());
+            }
+            if !stored.marker.unchecked {
+                return Ok(stored);
+            }
+
+            // If the marker has changed meanwhile, the key may be a record of another part.
+            if let Some(not_empty) = filling.find_other_key(not_empty_hint(self.part)).await? {
+                match filling.delete_marker(stored.version).await? {
+                    true => return Err(not_empty),
+                    false => continue,
+                }
+            }
+
+            let precondition = stored.precondition();
+            let checked = Marker { unchecked: false, ..stored.marker };
+            if let Some(stored) = write(filling.client, checked, precondition).await? {
+                return Ok(stored);
+            }
+        }
+    }
+
+    /// Ends a restore that has stored no record, unless another process has joined it.
+    pub(super) async fn withdraw(&self, filling: &Filling<'_>) {
+        let is_own = |value: &[u8]| {
+            serde_json::from_slice::<Marker>(value).is_ok_and(|Marker { run, progress, .. }| {
+                run == self.run
+                    && progress.parts.iter().all(|it| [0, self.owner].contains(&it.owner))
+            })
+        };
+        filling.withdraw(is_own).await;
+    }
+
     /// Records that further ranges are stored.
     pub(super) async fn checkpoint(
         &self,
@@ -147,7 +219,6 @@ impl Ownership {
         is_complete: bool,
     ) -> Result<Stored, Error> {
         loop {
-            let taken_over = || Error::conflict("another `kvctl restore` has taken over");
             let stored = read(client).await?.filter(|stored| stored.marker.run == self.run);
             let stored = stored.ok_or_else(taken_over)?;
             let precondition = stored.precondition();
@@ -168,9 +239,15 @@ impl Ownership {
 }
 
 impl Marker {
-    fn new(backup: &str, progress: &Progress) -> Self {
+    fn new(backup: &str, progress: &Progress, unchecked: bool) -> Self {
         let ranges = (progress.parts.len() == 1).then_some(0);
-        Self { backup: backup.to_owned(), ranges, run: rand::random(), progress: progress.clone() }
+        Self {
+            backup: backup.to_owned(),
+            ranges,
+            run: rand::random(),
+            unchecked,
+            progress: progress.clone(),
+        }
     }
 }
 
@@ -190,6 +267,10 @@ impl Stored {
     fn precondition(&self) -> Precondition {
         Precondition::Version(self.version)
     }
+}
+
+fn taken_over() -> Error {
+    Error::conflict("another `kvctl restore` has taken over")
 }
 
 pub(super) fn unfinished(marker: &Marker) -> Error {

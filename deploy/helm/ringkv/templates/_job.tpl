@@ -51,6 +51,9 @@ template:
           {{- if $.Values.certManager.enabled }}
           - --external-certificates
           {{- end }}
+          {{- if $.Values.filling }}
+          - --filling
+          {{- end }}
         args: {{ toJson .args }}
         terminationMessagePolicy: FallbackToLogsOnError
         resources: {{ toJson $.Values.jobs.resources }}

@@ -93,7 +93,7 @@ impl Clusters {
     /// Returns the source's partitions for which the destination has the key with this name.
     async fn partitions_with(&self, name: &str) -> anyhow::Result<BTreeSet<usize>> {
         let options = kvapi::ScanOptions { keys_only: true, ..Default::default() };
-        let (keys, _) = self.to.client().scan_page(&options).await?;
+        let (keys, _) = self.to.client().bypassing_closure().scan_page(&options).await?;
         Ok(keys.iter().filter(|it| is_named(it, name)).map(|it| partition_of(&it.key)).collect())
     }
 
@@ -122,7 +122,7 @@ async fn put_everywhere(
     value: impl AsRef<[u8]>,
 ) -> anyhow::Result<()> {
     let puts = (0..PARTITIONS).map(|partition| BatchOp::put(key(partition, name), &value));
-    Ok(execute_with_retries(cluster.client(), puts.collect()).await?)
+    Ok(execute_with_retries(&cluster.client().bypassing_closure(), puts.collect()).await?)
 }
 
 async fn check_rereads_one_step(destination_partitions: u32) -> anyhow::Result<()> {
@@ -211,7 +211,8 @@ mod from_268dc24 {
 
             for partition in skipped {
                 let stray = super::key(partition, "stray");
-                clusters.to.client().delete(stray.as_bytes(), kvapi::Precondition::None).await?;
+                let admin = clusters.to.client().bypassing_closure();
+                admin.delete(stray.as_bytes(), kvapi::Precondition::None).await?;
             }
 
             // Both versions understand the token of a finished comparison.
@@ -219,6 +220,7 @@ mod from_268dc24 {
                 super::start_mirror(first, &clusters.from, &clusters.to, &["--cut-over"])?;
             cut_over.wait_stderr("compared: both clusters had the same").await?;
             ensure!(!cut_over.stderr().contains(super::SYNCED), "{}", cut_over.stderr());
+            crate::mistakes::operator::expect(&clusters.to, "put open v", 0, "").await?;
             clusters.finish()?;
         }
         Ok(())

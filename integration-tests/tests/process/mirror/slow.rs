@@ -46,7 +46,11 @@ async fn a_mirror_finishes_although_changes_overflow_the_history_during_one_step
     for value in ["first", "second"] {
         from.client().put(other_key.as_bytes(), value.into(), &PutOptions::default()).await?;
         wait_for("the change in the small partition", COPY_DEADLINE, async || {
-            let found = to.client().get(other_key.as_bytes(), GetOptions::default()).await;
+            let found = to
+                .client()
+                .bypassing_closure()
+                .get(other_key.as_bytes(), GetOptions::default())
+                .await;
             let found = found.map_err(|error| error.to_string())?.into_value();
             found.filter(|it| it.bytes == value).ok_or_else(|| mirror.stderr())
         })

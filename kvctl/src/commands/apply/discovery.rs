@@ -9,13 +9,27 @@ use super::difference::check_zone;
 use super::file::ClusterFile;
 use super::settings::Setting;
 use super::waiting::Waiting;
-use crate::commands::init::check_first_token;
+use crate::commands::init::{bootstrap, check_first_token};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{count, note};
 use crate::survey;
 
 const REPLICATION_FACTOR_DEFAULT: u8 = 3;
+
+/// Whether a cluster is created if none exists, and in which state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Creation {
+    Forbidden,
+    Open,
+    Filling,
+}
+
+impl Creation {
+    pub fn permitted(is_filling: bool) -> Self {
+        if is_filling { Self::Filling } else { Self::Open }
+    }
+}
 
 /// What runs at the endpoints.
 #[derive(Debug)]
@@ -42,20 +56,23 @@ struct Survey {
 pub async fn find_or_create(
     globals: &Globals,
     file: &ClusterFile,
-    may_create: bool,
+    creation: Creation,
     waiting: &mut Waiting,
 ) -> Result<Globals, Failure> {
+    let may_create = creation != Creation::Forbidden;
+    let is_filling = creation == Creation::Filling;
     loop {
         let nodes = match find(globals, file, may_create, waiting).await? {
             Discovery::Cluster { endpoints, initial_nodes } => {
-                resume_creation(globals, file, &initial_nodes).await;
+                resume_creation(globals, file, &initial_nodes, is_filling).await;
                 return Ok(Globals { endpoints, ..globals.clone() });
             }
             Discovery::Empty(nodes) => nodes,
         };
 
         check_first_token(globals)?;
-        match globals.client().init(&init_request(file, &nodes)).await.map_err(Failure::from) {
+        let request = init_request(file, &nodes);
+        match bootstrap(&globals.client(), &request, is_filling).await.map_err(Failure::from) {
             Ok(created) => note(&format!(
                 "Created cluster {0}. Add `cluster_id = \"{0}\"` to its file.",
                 created.cluster_id
@@ -104,10 +121,15 @@ pub async fn find(
 }
 
 /// Completes a creation that was interrupted. The nodes reject this in every other case.
-async fn resume_creation(globals: &Globals, file: &ClusterFile, nodes: &[NodeInfo]) {
+async fn resume_creation(
+    globals: &Globals,
+    file: &ClusterFile,
+    nodes: &[NodeInfo],
+    is_filling: bool,
+) {
     let is_incomplete = nodes.iter().any(|node| node.cluster_id.is_none());
     if is_incomplete && nodes.iter().all(|node| node.epoch <= Epoch::ZERO.next()) {
-        let _ = globals.client().init(&init_request(file, nodes)).await;
+        let _ = bootstrap(&globals.client(), &init_request(file, nodes), is_filling).await;
     }
 }
 

@@ -61,7 +61,7 @@ pub(super) async fn mirror(client: &Client, status: &ClusterStatus) -> Option<Li
     }
 
     client.get(MIRROR_KEY.as_bytes(), GetOptions::default()).await.ok()?.into_value()?;
-    let detail = "this cluster is a mirror, so keys may be missing and writes are lost: \
+    let detail = "this cluster is a mirror, so keys may be missing: \
                   run `kvctl mirror` with `--cut-over` before you use it";
     Some(Line::new("mirror", &[(Verdict::Warn, detail.to_owned())], ""))
 }

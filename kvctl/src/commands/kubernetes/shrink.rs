@@ -6,7 +6,8 @@ use placement::{NodeName, NodeState};
 
 use super::{POD_TIMEOUT, Release};
 use crate::commands::apply::{
-    ClusterFile, Convergence, DeclaredNode, Drains, Observation, Options, Waiting, find_or_create,
+    ClusterFile, Convergence, Creation, DeclaredNode, Drains, Observation, Options, Waiting,
+    find_or_create,
 };
 use crate::commands::plan::Overrides;
 use crate::exit::{Exit, Failure};
@@ -72,7 +73,8 @@ pub async fn wait_for_undeclared_pods(release: &Release) -> Result<(), Failure> 
 async fn observe(globals: &Globals, release: &Release) -> Result<(Globals, Observation), Failure> {
     let mut waiting = Waiting::new(DISCOVERY_TIMEOUT);
     let globals = release.connect(globals, &mut waiting).await?;
-    let globals = find_or_create(&globals, &release.file, false, &mut waiting).await?;
+    let globals =
+        find_or_create(&globals, &release.file, Creation::Forbidden, &mut waiting).await?;
 
     let cluster = waiting.retry(async || {
         let cluster = Observation::fetch(&globals.client()).await?;
