@@ -131,8 +131,8 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         self.write(command, stamp, options, ticket)
     }
 
-    /// Like [`KeyService::write_beyond_quotas`], for an admin who bypasses the cluster's closure. Atomic
-    /// batches cannot bypass it.
+    /// Like [`KeyService::write_beyond_quotas`], for an admin who bypasses the cluster's closure and its
+    /// rate limits. Atomic batches cannot bypass the closure.
     fn write_bypassing(
         &self,
         command: Command,
@@ -164,6 +164,19 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         options: RequestOptions,
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>>;
+
+    /// Performs a linearizable read that no rate limit applies to, for a mirror.
+    fn read_beyond_limits(
+        &self,
+        key: Bytes,
+        options: RequestOptions,
+        ticket: &Ticket,
+    ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>> {
+        self.read(key, Consistency::Linearizable, options, ticket)
+    }
+
+    /// Returns why the cluster rejects clients, if it does.
+    fn closure(&self) -> BoxFuture<'_, Option<Closure>>;
 
     /// Performs a linearizable read of a part of a value, and returns its Redis reply.
     fn read_part(
@@ -468,9 +481,6 @@ pub trait AdminService: KeyService {
         millis: u64,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<Version>, RequestError>>;
-
-    /// Returns why the cluster rejects clients, if it does.
-    fn closure(&self) -> BoxFuture<'_, Option<Closure>>;
 
     /// Closes all partitions to clients, or reopens them with `None`. Needs feature level 19.
     fn set_closure(

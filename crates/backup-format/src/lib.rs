@@ -10,6 +10,7 @@
 //! This crate uses no clock and no network: callers supply the records and store the files. Only
 //! key files and data that does not fit in memory are read from the disk.
 
+pub mod access;
 pub mod changes;
 mod chunk;
 mod cut;

@@ -4,6 +4,7 @@
 //! Everything is computed from a [`View`](view::View) and the nodes' reports, so the simulator checks the
 //! same advice that a node gives. Nothing here does I/O or reads a clock.
 
+pub mod access;
 pub mod commands;
 pub mod hot_keys;
 pub mod status;

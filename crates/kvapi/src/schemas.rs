@@ -8,6 +8,21 @@ use utoipa::ToSchema;
 #[schema(pattern = "^[A-Za-z0-9._-]+$", min_length = 1, max_length = 64)]
 pub struct Name(pub String);
 
+/// A token's ID, in hexadecimal.
+#[derive(Debug, ToSchema)]
+#[schema(pattern = "^[0-9a-f]{16}$")]
+pub struct TokenId(pub String);
+
+/// A token's ID and the SHA-256 of its secret, in hexadecimal and separated by a space.
+#[derive(Debug, ToSchema)]
+#[schema(pattern = "^[0-9a-f]{16} [0-9a-f]{64}$")]
+pub struct Fingerprint(pub String);
+
+/// A cluster's ID.
+#[derive(Debug, ToSchema)]
+#[schema(pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$")]
+pub struct ClusterId(pub String);
+
 /// Bytes in standard or URL-safe base64, with or without padding. A space is read as `+`.
 #[derive(Debug, ToSchema)]
 #[schema(pattern = "^([A-Za-z0-9+/_ -]{4})*\

@@ -7,7 +7,9 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::access::PREFIX_BYTES_MAX;
 use crate::schemas::Name;
+use crate::words::printable;
 
 /// Path of [`Tokens`] and [`CreateToken`].
 pub const TOKENS_PATH: &str = "/v1/admin/tokens";
@@ -19,6 +21,9 @@ const PREFIX: &str = "rk_";
 const ID_DIGITS: usize = 16;
 /// Number of hexadecimal digits in a 256-bit secret.
 const SECRET_DIGITS: usize = 64;
+const NAME_BYTES_MAX: usize = 64;
+/// The maximum number of read prefixes, and of write prefixes, per token.
+const PREFIXES_MAX: usize = 16;
 
 /// A token, including its secret. Only [`Token::reveal`] exposes the secret.
 #[derive(Clone, PartialEq, Eq)]
@@ -64,8 +69,24 @@ impl Token {
 
     /// The ID and the hash, safe to store in a file that a node's operator can read.
     pub fn fingerprint(&self) -> String {
-        format!("{:016x} {}", self.id, hex::encode(self.hash()))
+        format_fingerprint(self.id, &self.hash())
     }
+}
+
+/// Formats an ID and a hash like [`Token::fingerprint`].
+pub fn format_fingerprint(id: u64, hash: &[u8; 32]) -> String {
+    format!("{id:016x} {}", hex::encode(hash))
+}
+
+/// Checks a token's name. The error says what a name may be.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    Err(format!(
+        "a token's `name` must be 1 to {NAME_BYTES_MAX} characters from A-Z, a-z, 0-9, `.`, `_`, `-`"
+    ))
 }
 
 /// Parses the output of [`Token::fingerprint`] into an ID and a hash.
@@ -103,6 +124,42 @@ pub struct Scopes {
     /// Full access.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub admin: bool,
+}
+
+impl Scopes {
+    /// Checks that a token can have these scopes. The error names the violated limit.
+    pub fn check(&self) -> Result<(), String> {
+        if *self == Self::default() {
+            return Err("`scopes` must grant at least one permission".to_owned());
+        }
+
+        for prefixes in [&self.read, &self.write] {
+            if prefixes.len() > PREFIXES_MAX {
+                return Err(format!("a token can have at most {PREFIXES_MAX} prefixes"));
+            }
+            if prefixes.iter().any(|prefix| prefix.len() > PREFIX_BYTES_MAX) {
+                return Err(format!("a prefix must be at most {PREFIX_BYTES_MAX} bytes"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Formats the scopes as a list, such as `read "a/", metrics`.
+impl fmt::Display for Scopes {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut scopes = Vec::new();
+        for (verb, prefixes) in [("read", &self.read), ("write", &self.write)] {
+            let describe = |prefix: &String| format!("{verb} \"{}\"", printable(prefix.as_bytes()));
+            scopes.extend(prefixes.iter().map(describe));
+        }
+        for (name, is_set) in
+            [("metrics", self.metrics), ("view", self.view), ("admin", self.admin)]
+        {
+            scopes.extend(is_set.then(|| name.to_owned()));
+        }
+        formatter.write_str(&scopes.join(", "))
+    }
 }
 
 /// The body of `POST /v1/admin/tokens`.

@@ -264,6 +264,8 @@ impl Level {
     pub const WRITE_STAMPS: Self = Self(19);
     /// A cluster rejects clients while it is being filled, and after it was retired.
     pub const CLOSURES: Self = Self(19);
+    /// Tokens can be copied and declared by their hashes, and revoked IDs are recorded.
+    pub const PORTABLE_ACCESS: Self = Self(19);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::VERDICTS;

@@ -96,6 +96,8 @@ pub struct StoppedCluster {
     pub has_current_hash: bool,
     /// The cluster's recoveries, oldest first.
     pub recoveries: Vec<Recovery>,
+    /// The newest stored state; `None` if the cluster uses another hash.
+    pub state: Option<Box<ClusterState>>,
     revision: Revision,
 }
 
@@ -518,12 +520,13 @@ fn family_of(db: &DB, family: Family) -> &ColumnFamily {
 /// such clusters had no recoveries.
 fn decode_cluster(bytes: &[u8]) -> Result<StoppedCluster, DecodeError> {
     match kvcore::codec::decode::<ClusterState>(bytes) {
-        Ok(ClusterState { cluster: id, revision, ring, recoveries, .. }) => Ok(StoppedCluster {
-            id,
-            bits: ring.partition_bits(),
+        Ok(state) => Ok(StoppedCluster {
+            id: state.cluster,
+            bits: state.ring.partition_bits(),
             has_current_hash: true,
-            recoveries,
-            revision,
+            recoveries: state.recoveries.clone(),
+            revision: state.revision,
+            state: Some(Box::new(state)),
         }),
         Err(DecodeError::Ring(_)) => {
             let (id, revision, ring): (_, _, Bytes) = kvcore::codec::decode_prefix(bytes)?;
@@ -533,6 +536,7 @@ fn decode_cluster(bytes: &[u8]) -> Result<StoppedCluster, DecodeError> {
                 bits,
                 has_current_hash: false,
                 recoveries: Vec::new(),
+                state: None,
                 revision,
             })
         }

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use kvadmin::view::View;
-use kvapi::ProblemCode;
 use kvapi::token::Token;
+use kvapi::{Problem, ProblemCode};
 use kvcore::cluster::{AccessToken, AccessTokenId};
+use kvcore::partition::Closure;
 
-use super::rejection::{ApiError, reject};
+use super::rejection::{ApiError, not_initialised, reject};
 use super::state::Frontend;
 use crate::tls::Credentials;
 
@@ -167,6 +168,18 @@ impl Caller {
 /// Returns the 401 rejection for a request without a valid token.
 pub fn unauthenticated(detail: &str) -> ApiError {
     reject(ProblemCode::Unauthenticated, detail)
+}
+
+/// Returns the rejection for an application's unknown token while a restore or a mirror may still install
+/// it. Unlike 401, clients retry after this rejection.
+pub async fn token_not_installed_yet(frontend: &Frontend) -> Option<ApiError> {
+    if frontend.service().view().is_none() {
+        return Some(not_initialised());
+    }
+
+    let detail = "the cluster is being filled, and does not know this token yet";
+    let is_filling = frontend.service().closure().await == Some(Closure::Filling);
+    is_filling.then(|| Problem::cluster_filling(detail).into())
 }
 
 /// Returns the rejection for a token that may be newer than this node's view.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvadmin::access::FIRST_TOKEN_NAME;
 use kvadmin::status::millis;
 use kvadmin::view::View;
 use kvapi::alarms::AlarmKind;
@@ -25,8 +26,6 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 const SET_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before that is retried.
 const SET_UP_PAUSE: Duration = Duration::from_secs(1);
-/// The name of the initial admin token.
-const FIRST_TOKEN_NAME: &str = "admin";
 
 impl Node {
     /// Returns whether the certificate has expired by the cluster's time, which one wrong clock does

@@ -133,10 +133,7 @@ impl KeyService for NodeService {
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
         let router = self.node.router().with_ticket(ticket);
-        Box::pin(async move {
-            self.node.limiter().admit_command(&command)?;
-            router.write_bypassing(command, stamp, options).await
-        })
+        Box::pin(async move { router.write_bypassing(command, stamp, options).await })
     }
 
     fn sheds(&self, key: &[u8], timeout: Duration) -> bool {
@@ -172,6 +169,20 @@ impl KeyService for NodeService {
             self.node.limiter().admit([(&key[..], Access::Read)].into_iter())?;
             router.read(key, consistency, options).await
         })
+    }
+
+    fn read_beyond_limits(
+        &self,
+        key: Bytes,
+        options: RequestOptions,
+        ticket: &Ticket,
+    ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>> {
+        let router = self.node.router().with_ticket(ticket);
+        Box::pin(async move { router.read(key, Consistency::Linearizable, options).await })
+    }
+
+    fn closure(&self) -> BoxFuture<'_, Option<Closure>> {
+        Box::pin(self.node.router.closure())
     }
 
     fn read_part(
@@ -238,6 +249,11 @@ impl KeyService for NodeService {
     ) -> BoxFuture<'_, Result<KeyPage, RequestError>> {
         let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
+            // No limit may stop a restore or a mirror from checking that its destination is empty.
+            if range.bypasses_closure && range.keys_only {
+                return router.scan(range, order, &skipped, deadline).await;
+            }
+
             // Each page counts against the limits of its prefix, and each key against any further
             // limits that match it.
             let limiter = self.node.limiter();
@@ -460,10 +476,6 @@ impl AdminService for NodeService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<Version>, RequestError>> {
         Box::pin(async move { self.node.router().set_read_only(millis, deadline).await })
-    }
-
-    fn closure(&self) -> BoxFuture<'_, Option<Closure>> {
-        Box::pin(self.node.router.closure())
     }
 
     fn set_closure(

@@ -94,6 +94,9 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
     let needs_cut = remaining.values().any(|it| it.replay.state.transactions.needs_cut);
 
     let mut writer = Writer::create(target).map_err(write_error)?;
+    if let Some(state) = history.newest_state() {
+        writer.write_access(state, manifest.began_ms).map_err(write_error)?;
+    }
     while let Some((partition, choice)) = remaining.pop_first() {
         let Choice { mut replay, may_be_old, is_readable, .. } = choice;
         // A transaction's home is its highest partition, so it is among those that remain.

@@ -6,7 +6,7 @@ use std::{fmt, fs, ptr};
 
 use kvapi::moment::utc;
 use kvcore::LogIndex;
-use kvcore::cluster::{Recovery, history_of, is_part_of};
+use kvcore::cluster::{ClusterState, Recovery, history_of, is_part_of};
 use kvcore::log_summary::differ_at;
 use kvcore::storage::{ReplicaRecord, SnapshotNeed};
 use placement::PartitionId;
@@ -153,6 +153,12 @@ impl<'a> History<'a> {
             }
             (Some(conflict), Some(_)) => Err(Error::AmbiguousHistory(conflict.to_string())),
         }
+    }
+
+    /// Returns the newest cluster state that a directory of this history has stored.
+    pub fn newest_state(&self) -> Option<&'a ClusterState> {
+        let states = self.members.iter().filter_map(|member| member.cluster.state.as_deref());
+        states.max_by_key(|state| state.revision)
     }
 
     /// Returns the pairs of directories that have diverged, in both orders, once per partition.

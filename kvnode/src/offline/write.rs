@@ -3,11 +3,13 @@
 use std::fs::File;
 use std::io;
 
+use backup_format::access::{AccessFile, AccessName};
 use backup_format::layout::{FileSizes, chunk_path, manifest_path, name_and_bytes};
 use backup_format::{
     ChunkFile, ContentDigest, Cutter, Item, Layer, Manifest, RangeContent, RangeEntry, Sorter,
 };
 use kvapi::moment::utc;
+use kvcore::cluster::ClusterState;
 
 use super::target::Target;
 use crate::runtime::clock;
@@ -28,6 +30,16 @@ impl Writer {
         let sorter = sorter(&target);
         let cutter = Cutter::new(FileSizes::DEFAULT.range_bytes);
         Ok(Self { target, sorter, cutter, ranges: Vec::new() })
+    }
+
+    /// Writes the cluster's tokens, rate limits and quotas.
+    pub fn write_access(&self, state: &ClusterState, saved_ms: u64) -> io::Result<()> {
+        let list = kvadmin::access::list_of(state);
+        let name = AccessName::new(&list.cluster_id, &list.origins, 1);
+
+        let revision = state.revision.get();
+        let file = AccessFile { first_saved_ms: saved_ms, saved_ms, revision, list };
+        self.target.write(&name.path(), &file.encode(self.target.naming()))
     }
 
     pub fn push(&mut self, item: Item) -> io::Result<()> {

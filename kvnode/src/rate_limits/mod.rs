@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use kvapi::claim::is_marker;
 use kvcore::cluster::{ClusterState, RateLimit, RateLimits};
 use kvcore::partition::{Action, Command, Write};
 use metrics::{Counter, counter};
@@ -265,13 +266,14 @@ impl Table {
         }
     }
 
-    /// Returns the buckets of all limited prefixes of `key`.
+    /// Returns the buckets of all limited prefixes of `key`. No limit applies to the markers of restores
+    /// and mirrors.
     fn buckets_for<'a>(
         &'a self,
         key: &'a [u8],
     ) -> impl Iterator<Item = (&'a Bytes, &'a [Arc<Bucket>; 2])> + Clone {
         let prefixes = self.lengths.iter().map_while(|length| key.get(..*length));
-        prefixes.filter_map(|prefix| self.buckets.get_key_value(prefix))
+        prefixes.filter_map(|prefix| self.buckets.get_key_value(prefix)).filter(|_| !is_marker(key))
     }
 
     fn demand(&self, now: Instant) -> RatesByPrefix {

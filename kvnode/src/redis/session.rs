@@ -14,7 +14,7 @@ use super::errors::{NOAUTH, api_error_reply};
 use super::keyspace::count_keys;
 use super::multi::Multi;
 use super::serve::RedisServer;
-use crate::frontend::auth::{Caller, unverifiable_token};
+use crate::frontend::auth::{Caller, token_not_installed_yet, unverifiable_token};
 use crate::frontend::state::Frontend;
 use crate::tls::{ConnectionSecurity, Credentials};
 
@@ -185,18 +185,19 @@ impl Session {
             None if user == DEFAULT_USER => token_by_secret(frontend, &password).await?,
             None => None,
         };
-        let token = token.ok_or_else(wrong)?;
-
-        Caller::of_token(frontend, &token).await.map_err(|error| {
-            if error.code == ProblemCode::Unauthenticated {
-                wrong()
-            } else {
-                api_error_reply(error)
+        if let Some(token) = token {
+            match Caller::of_token(frontend, &token).await {
+                Ok(_) => {
+                    self.token = Some(token);
+                    return Ok(());
+                }
+                Err(error) if error.code != ProblemCode::Unauthenticated => {
+                    return Err(api_error_reply(error));
+                }
+                Err(_) => {}
             }
-        })?;
-
-        self.token = Some(token);
-        Ok(())
+        }
+        Err(token_not_installed_yet(frontend).await.map_or_else(wrong, api_error_reply))
     }
 }
 

@@ -202,6 +202,8 @@ fn cluster_rejection(rejection: &ClusterRejection, detail: &str, view: Option<&V
         | ClusterRejection::TooManyQuotas
         | ClusterRejection::TooManyTokens
         | ClusterRejection::TokenNameTaken { .. }
+        | ClusterRejection::TokenRevoked { .. }
+        | ClusterRejection::TokenIdTaken { .. }
         | ClusterRejection::NotReady { .. } => problem(ProblemCode::Conflict),
     }
 }

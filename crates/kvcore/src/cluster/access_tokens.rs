@@ -1,11 +1,12 @@
 //! Client access tokens. They are part of every node's view, so a node authorizes requests locally.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::command::{ClusterOutcome, ClusterRejection};
+use crate::codec::Since;
 
 /// A token's ID. It is not secret.
 #[derive(
@@ -47,15 +48,14 @@ pub struct AccessTokens {
     /// nodes' certificates. Until then, nodes use the token stored next to their certificates.
     pub is_set_up: bool,
     pub by_id: BTreeMap<AccessTokenId, AccessToken>,
+    /// The IDs of the most recently revoked tokens, oldest first. They cannot be stored again.
+    #[serde(with = "Since::<19>")]
+    pub revoked: VecDeque<AccessTokenId>,
 }
 
 impl AccessToken {
     /// The maximum number of tokens. Every node stores all of them.
     pub const COUNT_MAX: usize = 1000;
-    pub const NAME_BYTES_MAX: usize = 64;
-    /// The maximum number of read prefixes, and of write prefixes, per token.
-    pub const PREFIXES_MAX: usize = 16;
-    pub const PREFIX_BYTES_MAX: usize = 256;
 
     #[must_use]
     pub fn is_expired(&self, now_ms: u64) -> bool {
@@ -78,6 +78,9 @@ impl Scopes {
 }
 
 impl AccessTokens {
+    /// The maximum number of revoked IDs on record. They add 80 kB to every node's view.
+    pub const REVOKED_MAX: usize = 10_000;
+
     /// Returns the ID of the token with this name.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<AccessTokenId> {
@@ -117,6 +120,17 @@ impl AccessTokens {
     pub(super) fn revoke(&mut self, id: AccessTokenId) -> ClusterOutcome {
         self.by_id.remove(&id);
         ClusterOutcome::Done
+    }
+
+    /// Records an ID as revoked. If the record is full, the oldest ID is forgotten.
+    pub(super) fn record_revocation(&mut self, id: AccessTokenId) {
+        if self.revoked.contains(&id) {
+            return;
+        }
+        if self.revoked.len() >= Self::REVOKED_MAX {
+            self.revoked.pop_front();
+        }
+        self.revoked.push_back(id);
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use placement::{NodeId, Restrictions};
 
+use super::access_edits::{self, AccessEdit};
 use super::command::{ClusterCommand, ClusterOutcome, ClusterRejection};
 use super::idempotent::IdempotentCommand;
 use super::maintenance;
@@ -142,9 +143,11 @@ fn change_plans(
             Ok(ClusterOutcome::Done)
         }
         ClusterCommand::SetRateLimit { prefix, limit } => {
+            state.copied_access.rate_limits.remove(&prefix);
             rate_limits::set(&mut state.rate_limits, prefix, limit)
         }
         ClusterCommand::SetQuota { prefix, bytes_max } => {
+            state.copied_access.quotas.remove(&prefix);
             quotas::set(&mut state.quotas, prefix, bytes_max)
         }
         ClusterCommand::RecordUsage(measured) => {
@@ -152,7 +155,11 @@ fn change_plans(
         }
         ClusterCommand::SetUpAccess { id, token } => Ok(state.access_tokens.set_up(id, token)),
         ClusterCommand::CreateAccessToken { id, token } => state.access_tokens.create(id, token),
+        ClusterCommand::RevokeAccessToken(id) if state.level >= Level::PORTABLE_ACCESS => {
+            access_edits::apply(state, vec![AccessEdit::RevokeToken(id)])
+        }
         ClusterCommand::RevokeAccessToken(id) => Ok(state.access_tokens.revoke(id)),
+        ClusterCommand::ChangeAccess(edits) => access_edits::apply(state, edits),
         ClusterCommand::RecordBackup { began_ms, at_ms, is_point } => {
             // A time in the future would hide that backups have stopped.
             state.last_backup_ms.take_if(|it| *it > at_ms);
@@ -214,6 +221,7 @@ fn keep_later_ring(state: &mut ClusterState, lost: ClusterState) {
         rate_limits: std::mem::take(&mut state.rate_limits),
         quotas: std::mem::take(&mut state.quotas),
         access_tokens: std::mem::take(&mut state.access_tokens),
+        copied_access: std::mem::take(&mut state.copied_access),
         recent_outcomes: std::mem::take(&mut state.recent_outcomes),
         ..lost
     };

@@ -9,6 +9,7 @@ use placement::{
 };
 use thiserror::Error;
 
+use super::access_edits::CopiedAccess;
 use super::access_tokens::AccessTokens;
 use super::idempotent::RecentOutcomes;
 use super::settings::ClusterSettings;
@@ -145,6 +146,7 @@ pub fn bootstrap_state(bootstrap: &BootstrapSpec) -> Result<ClusterState, Bootst
         overtaken_at: Revision(0),
         rate_limits: BTreeMap::new(),
         access_tokens: AccessTokens::default(),
+        copied_access: CopiedAccess::default(),
         recent_outcomes: RecentOutcomes::default(),
         last_backup_ms: None,
         last_point_ms: None,

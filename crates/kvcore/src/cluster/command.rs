@@ -11,6 +11,7 @@ use placement::{
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::access_edits::AccessEdit;
 use super::access_tokens::{AccessToken, AccessTokenId};
 use super::idempotent::IdempotentCommand;
 use super::quotas::{Quota, Quotas};
@@ -178,6 +179,8 @@ pub enum ClusterCommand {
     },
     /// Records the usage of these quotas.
     RecordUsage(Quotas),
+    /// Changes tokens, rate limits and quotas atomically.
+    ChangeAccess(Vec<AccessEdit>),
 }
 
 impl ClusterCommand {
@@ -220,6 +223,7 @@ impl ClusterCommand {
             | Self::Forget(_)
             | Self::SetQuota { .. }
             | Self::RecordUsage(_)
+            | Self::ChangeAccess(_)
             | Self::KeepLaterRing(_) => {}
         }
     }
@@ -246,6 +250,7 @@ impl ClusterCommand {
             Self::StageRestricted { .. } => Level::RESTRICTED_PLANS,
             Self::Forget(_) => Level::DIRECT_PLANS,
             Self::SetQuota { .. } | Self::RecordUsage(_) => Level::STORAGE_QUOTAS,
+            Self::ChangeAccess(_) => Level::PORTABLE_ACCESS,
             Self::Apply(proposal) if proposal.is_direct => Level::DIRECT_PLANS,
             Self::Apply(proposal) if proposal.may_lower_factor => Level::POLICY_PLANS,
             Self::Apply(proposal) if proposal.kind == PlanKind::Repair => {
@@ -454,6 +459,10 @@ pub enum ClusterRejection {
     SubjectStaged { subject: Subject },
     #[error("the maximum of {} quotas is reached: remove one first", Quota::COUNT_MAX)]
     TooManyQuotas,
+    #[error("the token {name} has been revoked, and cannot be created again")]
+    TokenRevoked { name: String },
+    #[error("the token {name} has the ID of an existing token, but another secret")]
+    TokenIdTaken { name: String },
 }
 
 fn stopped(partitions: u32) -> String {

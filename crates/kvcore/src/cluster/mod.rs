@@ -5,6 +5,7 @@
 //! rules itself, because the state may have changed since a command was proposed. Every node keeps
 //! a copy of the state as its view.
 
+mod access_edits;
 mod access_tokens;
 mod advances;
 mod apply;
@@ -29,6 +30,7 @@ mod state;
 mod survivors;
 mod voters;
 
+pub use access_edits::{AccessEdit, CopiedAccess};
 pub use access_tokens::{AccessToken, AccessTokenId, AccessTokens, Scopes};
 pub use advances::{
     NextAdvance, Unavailable, abort_obsolete_repair, advances, are_replicas_caught_up,

@@ -11,6 +11,7 @@ use placement::{
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::access_edits::CopiedAccess;
 use super::access_tokens::AccessTokens;
 use super::idempotent::RecentOutcomes;
 use super::quotas::Quotas;
@@ -148,6 +149,8 @@ pub struct ClusterState {
     pub direct_plan: Option<PlanId>,
     #[serde(with = "Since::<18>")]
     pub quotas: Quotas,
+    #[serde(with = "Since::<19>")]
+    pub copied_access: CopiedAccess,
 }
 
 /// The place that an evicted member had in the ring.

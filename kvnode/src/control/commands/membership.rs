@@ -41,7 +41,7 @@ pub async fn current_view(service: &dyn AdminService) -> Result<Arc<View>, Reque
 }
 
 /// Returns a view that group 0's leader has confirmed since the call began.
-pub(super) async fn confirmed_view(
+pub(crate) async fn confirmed_view(
     service: &dyn AdminService,
     deadline: Instant,
 ) -> Result<Arc<View>, RequestError> {

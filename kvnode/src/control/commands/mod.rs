@@ -36,9 +36,8 @@ pub use direct::{forget, start};
 pub use draft::{apply, clear, draft, draft_in, stage, stage_factor};
 pub use error::CommandError;
 pub use maintenance::{MaintenanceChange, set_maintenance};
-use membership::confirmed_view;
+pub(crate) use membership::{confirmed_view, submit, wait_until_visible};
 pub use membership::{current_view, newest_view};
-pub(crate) use membership::{submit, wait_until_visible};
 pub use rebalance::stage_rebalance;
 
 /// Timeout for a node that has just restarted to become reachable.

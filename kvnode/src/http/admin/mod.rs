@@ -1,5 +1,6 @@
 //! The admin API, the health probes and the web UI.
 
+pub(crate) mod access;
 pub(crate) mod backup;
 pub(crate) mod balance;
 pub(crate) mod changes;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::State;
-use bytes::Bytes;
+use kvadmin::access::{describe_scopes, parse_scopes};
 use kvadmin::status::millis;
 use kvapi::ProblemCode;
 use kvapi::token::{
@@ -13,7 +13,7 @@ use kvapi::token::{
     TokenInfo, TokenList, Tokens,
 };
 use kvcore::Level;
-use kvcore::cluster::{AccessToken, AccessTokenId, ClusterCommand, ClusterState, Scopes};
+use kvcore::cluster::{AccessToken, AccessTokenId, ClusterCommand, ClusterState};
 
 use super::diagnostics::query_nodes;
 use crate::control::commands;
@@ -86,18 +86,7 @@ pub async fn create(
 ) -> Result<Json<CreatedToken>, ApiError> {
     let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
     let scopes = parse_scopes(&request.scopes).map_err(malformed)?;
-
-    let is_valid_name = |name: &str| {
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-        (1..=AccessToken::NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
-    };
-    if !is_valid_name(&request.name) {
-        let longest = AccessToken::NAME_BYTES_MAX;
-        let detail = format!(
-            "a token's `name` must be 1 to {longest} characters from A-Z, a-z, 0-9, `.`, `_`, `-`"
-        );
-        return Err(malformed(detail));
-    }
+    token::check_name(&request.name).map_err(malformed)?;
 
     let secret = token::Token::new(rand::random(), rand::random());
     let id = AccessTokenId(secret.id);
@@ -164,26 +153,6 @@ pub async fn revoke(
     Ok(Json(describe(&view.state)))
 }
 
-fn parse_scopes(requested: &token::Scopes) -> Result<Scopes, String> {
-    let token::Scopes { read, write, metrics, view, admin } = requested.clone();
-    if requested == &token::Scopes::default() {
-        return Err("`scopes` must grant at least one permission".to_owned());
-    }
-    for prefixes in [&read, &write] {
-        if prefixes.len() > AccessToken::PREFIXES_MAX {
-            return Err(format!("a token can have at most {} prefixes", AccessToken::PREFIXES_MAX));
-        }
-        if prefixes.iter().any(|prefix| prefix.len() > AccessToken::PREFIX_BYTES_MAX) {
-            return Err(format!(
-                "a prefix must be at most {} bytes",
-                AccessToken::PREFIX_BYTES_MAX
-            ));
-        }
-    }
-    let bytes = |prefixes: Vec<String>| prefixes.into_iter().map(Bytes::from).collect();
-    Ok(Scopes { read: bytes(read), write: bytes(write), metrics, view, admin })
-}
-
 fn describe(state: &ClusterState) -> Tokens {
     let mut tokens: Vec<_> =
         state.access_tokens.by_id.iter().map(|(id, token)| info(*id, token)).collect();
@@ -192,16 +161,10 @@ fn describe(state: &ClusterState) -> Tokens {
 }
 
 fn info(id: AccessTokenId, token: &AccessToken) -> TokenInfo {
-    let text = |prefixes: &[Bytes]| {
-        prefixes.iter().map(|prefix| String::from_utf8_lossy(prefix).into_owned()).collect()
-    };
-    let Scopes { read, write, metrics, view, admin } = &token.scopes;
-    let read = text(read);
-    let write = text(write);
     TokenInfo {
         name: token.name.clone(),
         id: format!("{:016x}", id.0),
-        scopes: token::Scopes { read, write, metrics: *metrics, view: *view, admin: *admin },
+        scopes: describe_scopes(&token.scopes),
         expires_at_ms: token.expires_at_ms,
     }
 }

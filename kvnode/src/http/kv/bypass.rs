@@ -19,8 +19,21 @@ pub fn is_requested(caller: &Caller, headers: &HeaderMap) -> bool {
     headers.get(KV_BYPASS_CLOSURE).is_some_and(|value| value == "true") && caller.is_admin()
 }
 
-/// Reads a key of a closed partition. Such a read passes through the log, so try an ordinary read first.
+/// Reads a key despite any closure and rate limit.
 pub async fn read(
+    app: &App,
+    key: Bytes,
+    options: RequestOptions,
+    ticket: &Ticket,
+) -> Result<Served<Option<Record>>, RequestError> {
+    match app.service().read_beyond_limits(key.clone(), options, ticket).await {
+        Err(RequestError::Closed(_)) => Box::pin(read_closed(app, key, options, ticket)).await,
+        served => served,
+    }
+}
+
+/// Reads a key of a closed partition, through its log.
+async fn read_closed(
     app: &App,
     key: Bytes,
     options: RequestOptions,

@@ -166,7 +166,7 @@ async fn get(app: &App, head: &Parts, key: Bytes, caller: &Caller) -> Result<Res
                 read.await.map(Served::into_excerpt)
             }
         };
-        if !matches!(served, Err(RequestError::Closed(_)))
+        if !matches!(served, Err(RequestError::Closed(_) | RequestError::RateLimited(_)))
             || !bypass::is_requested(caller, &head.headers)
         {
             return served;

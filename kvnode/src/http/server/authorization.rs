@@ -7,6 +7,7 @@ use http::header::{AUTHORIZATION, HeaderValue};
 use http::request::Parts;
 use http::{HeaderMap, Method};
 use kvapi::ProblemCode;
+use kvapi::access::ACCESS_PATH;
 use kvapi::changes::CHANGES_PATH;
 use kvapi::contents::CONTENTS_PATH;
 use kvapi::cuts::{CUTS_PATH, RELEASE_CUT_PATH, RENEW_CUT_PATH};
@@ -15,7 +16,7 @@ use kvapi::token::Token;
 
 use super::app::App;
 use super::{basic_auth, request_memory};
-use crate::frontend::auth::{Caller, Permission, unauthenticated};
+use crate::frontend::auth::{Caller, Permission, token_not_installed_yet, unauthenticated};
 use crate::frontend::rejection::{ApiError, body_rejection, reject};
 use crate::http::admin::ui;
 use crate::tls::ConnectionSecurity;
@@ -37,6 +38,7 @@ pub fn required_permission(method: &Method, path: &str) -> Option<Permission<'st
         CHANGES_PATH | CUTS_PATH | RENEW_CUT_PATH | RELEASE_CUT_PATH => Some(Permission::Read(b"")),
         // Any rejected request tells as much.
         kvapi::closure::CLOSURE_PATH if is_read => Some(Permission::AnyToken),
+        ACCESS_PATH if is_read => Some(Permission::Read(b"")),
         LAST_BACKUP_PATH if !is_read => Some(Permission::Read(b"")),
         _ if path.starts_with("/v1/admin/") => {
             Some(if is_read { Permission::View } else { Permission::Admin })
@@ -85,7 +87,20 @@ impl Caller {
         let memory = request_memory::admit(app, head, request_memory::stream_bytes(head)).await;
         let _memory = memory.map_err(body_rejection)?;
 
-        Self::of_token(app, token).await
+        // An operator's mistake is reported immediately.
+        let path = head.uri.path();
+        let is_from_application = !path.starts_with("/v1/admin/")
+            && !head.headers.contains_key(kvapi::closure::KV_BYPASS_CLOSURE)
+            && required_permission(&head.method, path).is_none_or(|it| it == Permission::AnyToken);
+
+        match Self::of_token(app, token).await {
+            Err(rejection)
+                if is_from_application && rejection.code == ProblemCode::Unauthenticated =>
+            {
+                Err(token_not_installed_yet(app).await.unwrap_or(rejection))
+            }
+            caller => caller,
+        }
     }
 }
 

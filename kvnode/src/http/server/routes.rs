@@ -30,7 +30,7 @@ use super::extract::{NoParams, Params};
 use super::problem::{method_not_allowed, no_such_path};
 use crate::frontend::auth::Permission;
 use crate::http::admin::{
-    backup, balance, changes, closure, cluster, compaction, cuts, diagnostics, du, events,
+    access, backup, balance, changes, closure, cluster, compaction, cuts, diagnostics, du, events,
     hot_keys, last_backup, maintenance, overview, plans, probes, quotas, rate_limits, recording,
     recovery, scrub, tokens, ui,
 };
@@ -122,6 +122,8 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(quotas::quotas, quotas::set_quota))
         .routes(routes!(tokens::tokens, tokens::create))
         .routes(routes!(tokens::revoke))
+        .routes(routes!(access::current_access, access::declare_access))
+        .routes(routes!(access::copy_access))
         .routes(routes!(recovery::preview, recovery::recover))
         .routes(routes!(scrub::scrub_status, scrub::start_scrub))
         .routes(routes!(scrub::repair_copies))

@@ -177,6 +177,10 @@ impl FakeNode {
 }
 
 impl KeyService for FakeNode {
+    fn closure(&self) -> BoxFuture<'_, Option<Closure>> {
+        Box::pin(async { self.store.lock().unwrap().state.closure })
+    }
+
     fn node_name(&self) -> &NodeName {
         &self.name
     }
@@ -602,10 +606,6 @@ impl AdminService for FakeNode {
             }
             Ok(vec![state.version])
         })
-    }
-
-    fn closure(&self) -> BoxFuture<'_, Option<Closure>> {
-        Box::pin(async { self.store.lock().unwrap().state.closure })
     }
 
     fn set_closure(

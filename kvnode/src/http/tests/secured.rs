@@ -192,7 +192,7 @@ async fn each_endpoint_accepts_exactly_the_tokens_with_its_scope() {
                 ("/livez" | "/readyz", _) => continue,
                 ("/metrics", _) => &["metrics", "admin"],
                 ("/version" | "/v1/ring" | "/v1/multiplex", _) => &all,
-                ("/v1/admin/contents", _) => &["admin"],
+                ("/v1/admin/contents" | "/v1/admin/access", _) => &["admin"],
                 (path, "get") if path.starts_with("/v1/admin/") => &["view", "admin"],
                 (path, _) if path.starts_with("/v1/admin/") => &["admin"],
                 (path, method) => panic!("no expected scopes for {method} {path}"),
@@ -221,6 +221,8 @@ async fn a_token_that_reads_all_keys_may_take_a_cut_but_not_an_instant_cut() {
         ("POST /v1/admin/cuts", "{}", &["keys", "admin"][..]),
         ("POST /v1/admin/cuts", r#"{"instant":true}"#, &["admin"][..]),
         ("POST /v1/admin/last-backup", r#"{"began_ms":7}"#, &["keys", "admin"][..]),
+        ("GET /v1/admin/access", "", &["keys", "admin"][..]),
+        ("POST /v1/admin/access", "{}", &["admin"][..]),
         ("POST /v1/admin/cuts/renew", cut, &["keys", "admin"][..]),
         ("POST /v1/admin/cuts/release", cut, &["keys", "admin"][..]),
     ] {

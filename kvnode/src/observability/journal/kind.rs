@@ -65,6 +65,7 @@ kinds! {
     SettingsChanged = "settings-changed",
     RateLimitChanged = "rate-limit-changed",
     TokenCreated = "token-created",
+    TokenChanged = "token-changed",
     TokenRevoked = "token-revoked",
     BackupCompleted = "backup-completed",
     RestoreStarted = "restore-started",
@@ -127,6 +128,13 @@ impl Kind {
             Command::SetQuota { .. } => &[Self::QuotaChanged],
             Command::CreateAccessToken { .. } => &[Self::TokenCreated],
             Command::RevokeAccessToken(_) => &[Self::TokenRevoked],
+            Command::ChangeAccess(_) => &[
+                Self::TokenCreated,
+                Self::TokenChanged,
+                Self::TokenRevoked,
+                Self::RateLimitChanged,
+                Self::QuotaChanged,
+            ],
             Command::RecordBackup { .. } => &[Self::BackupCompleted],
             Command::Register(_)
             | Command::SetHealth(_)

@@ -83,6 +83,14 @@ fn tokens(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
                 .with_subject(id.0),
         );
     }
+    for (id, token) in new.iter().filter(|(id, token)| old.get(id).is_some_and(|it| it != *token)) {
+        let scope = if token.scopes.admin { ", and has the admin scope" } else { "" };
+        lines.push(
+            Line::info(format!("token {} changed{scope}", token.name))
+                .event(Kind::TokenChanged)
+                .with_subject(id.0),
+        );
+    }
 }
 
 /// Returns the seconds after which a down node is evicted, or 0 for never.

@@ -109,12 +109,13 @@ impl<'a> Calls<'a> {
     pub async fn read(&self, key: &Bytes, ticket: &Ticket) -> OpResult {
         let service = self.app.service();
         let get = || async move {
-            let read = service.read(key.clone(), Consistency::Linearizable, self.options, ticket);
-            let served = match read.await {
-                Err(RequestError::Closed(_)) if self.writer == Writer::Admin => {
+            let served = match self.writer {
+                Writer::Admin => {
                     Box::pin(bypass::read(self.app, key.clone(), self.options, ticket)).await
                 }
-                served => served,
+                Writer::Client | Writer::ClaimHolder => {
+                    service.read(key.clone(), Consistency::Linearizable, self.options, ticket).await
+                }
             };
             Ok(served?.value)
         };

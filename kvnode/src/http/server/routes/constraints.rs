@@ -52,9 +52,15 @@ pub(super) fn constrain_bodies(api: &mut Value) {
 
     let prefixes = ["read", "write"].map(|name| required(name, json!({"minItems": 1})));
     let permission = any(prefixes.into_iter().chain(["metrics", "view", "admin"].map(enabled)));
-    constrain(&mut schemas["CreateToken"], "object", required("scopes", permission));
+    constrain(&mut schemas["CreateToken"], "object", required("scopes", permission.clone()));
+    constrain(&mut schemas["TokenRecord"], "object", required("scopes", permission));
 
     constrain(&mut schemas["QuotaRequest"], "object", either("prefix", "prefix_b64"));
+
+    for schema in ["AccessList", "DeclareAccess"] {
+        let limit = &mut schemas[schema]["properties"]["rate_limits"]["items"];
+        constrain(limit, "object", either("prefix", "prefix_b64"));
+    }
 
     // Only in the request: a response omits a prefix that the caller may not read.
     let body = &mut api["paths"][RATE_LIMITS_PATH]["post"]["requestBody"]["content"];

@@ -86,6 +86,11 @@ fn stages() -> (Vec<ClusterState>, Vec<ClusterCommand>) {
         ClusterCommand::Scrub { at_ms: 9 },
         ClusterCommand::SetRateLimit { prefix: "a".into(), limit },
         ClusterCommand::SetUpAccess { id: AccessTokenId(1), token: token.clone() },
+        ClusterCommand::ChangeAccess(vec![crate::cluster::AccessEdit::PutToken {
+            id: AccessTokenId(3),
+            token: token.clone(),
+            is_copy: true,
+        }]),
         ClusterCommand::CreateAccessToken { id: AccessTokenId(2), token },
         ClusterCommand::RevokeAccessToken(AccessTokenId(1)),
         ClusterCommand::ClearDraft.idempotent(crate::cluster::CommandId(1), Revision(1)),
