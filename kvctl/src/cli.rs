@@ -99,7 +99,7 @@ pub enum Command {
     Upgrade(upgrade::Args),
     /// Create and renew the TLS certificates of a secure cluster.
     Credentials(credentials::Args),
-    /// Create, list and revoke access tokens.
+    /// Create, list, change and revoke access tokens.
     Token(token::Args),
     /// Read a key and print its value.
     Get(get::Args),

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use comfy_table::Cell;
+use kvapi::token::Token;
 use kvapi::{Client, ClientCredentials, ClientOptions, Endpoint, Scheme, Security};
 
 use kvinput::text::{read_pem, read_small};
@@ -61,6 +62,9 @@ pub struct Globals {
     /// Client TLS settings and token, if the cluster is secure.
     #[arg(skip)]
     pub security: Option<Security>,
+    /// The token that the flags or the environment name.
+    #[arg(skip)]
+    pub token: Option<Token>,
     /// Output format: table, wide (all columns), json, or csv (simulate only).
     #[arg(
         short = 'o',
@@ -153,6 +157,7 @@ impl Globals {
 
         let token = self.resolve_token(directory.as_ref())?;
         self.security = Some(security(&ca_certificates, token.as_deref(), None)?);
+        self.token = token.and_then(|text| Token::parse(text.trim()));
         Ok(())
     }
 

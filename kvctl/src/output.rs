@@ -1,5 +1,6 @@
 //! Output helpers: tables or JSON go to stdout, notes and prompts to stderr.
 
+mod secret;
 mod table;
 
 use std::io::{self, IsTerminal, Write};
@@ -12,6 +13,7 @@ use tokio::sync::oneshot;
 use crate::exit::{Exit, Failure};
 use crate::interrupts::Interrupts;
 use crate::terminal;
+pub use secret::make_stdout_private;
 pub use table::{
     alarming, fitting_table, fitting_text_table, hidden_key_cell, key_cell, sentence_table,
     whole_table, width,

@@ -23,6 +23,7 @@ use kvapi::last_backup::{BackupReport, LAST_BACKUP_PATH};
 use kvapi::{Client, ErrorKind, GetOptions};
 use serde::{Deserialize, Serialize};
 
+use super::access::Saver;
 use super::health::State;
 use super::lock::{Lock, LockKind};
 use super::restore::reject_unfinished_restore;
@@ -135,6 +136,7 @@ pub async fn create<E: From<Error>>(
     let CreateOptions { is_full, is_partial, consistency, job, lock_timeout, sizes, .. } = options;
     let part = job.map_or(Part::WHOLE, |job| job.part);
     let concurrency = options.concurrency.unwrap_or_else(|| part.concurrency(source.nodes()));
+    let mut access = Saver::default();
 
     let work = Box::pin(async {
         if let Some(directory) = target.as_directory() {
@@ -151,6 +153,8 @@ pub async fn create<E: From<Error>>(
             sizes,
             written: AtomicU64::new(0),
         });
+        // A stale backup saves whatever it can.
+        access.save_changes((&client, target), !source.options.stale, observer.as_ref()).await?;
         let pass = Pass {
             source,
             clock: client.clock().await?,
@@ -179,6 +183,7 @@ pub async fn create<E: From<Error>>(
     tokio::join!(cuts.release(), lock.release());
 
     if let Ok(Finished::Backup(created)) = &finished {
+        access.save_changes((&client, target), false, observer.as_ref()).await?;
         report(&client, &created.manifest, observer.as_ref()).await;
     }
     finished

@@ -2,6 +2,7 @@
 //!
 //! Any clock may have been wrong at any time. The numbers of the recovery points give their true order.
 
+pub mod access;
 pub mod integrity;
 pub mod order;
 pub mod point;

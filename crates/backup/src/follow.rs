@@ -20,6 +20,7 @@ use kvapi::ErrorKind;
 use retry::Backoff;
 use tokio::time::sleep;
 
+use crate::access::Saver;
 use crate::create::cut::CutKeeper;
 use crate::{Consistency, Error, Observer, Source, Target};
 use full_reads::FullReads;
@@ -59,6 +60,7 @@ struct Archiver<'a> {
     cuts: CutKeeper,
     full_reads: FullReads,
     links: LinkChecker,
+    access: Saver,
     /// A new archiver takes over immediately, because its predecessor has usually stopped.
     was_displaced: bool,
 }
@@ -82,6 +84,7 @@ pub async fn follow<T>(
         cuts,
         full_reads,
         links: LinkChecker::default(),
+        access: Saver::default(),
         was_displaced: false,
     };
 

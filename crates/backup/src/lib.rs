@@ -18,6 +18,7 @@ mod source;
 mod target;
 mod tasks;
 
+mod access;
 mod catalog;
 mod chain;
 mod changes;
@@ -44,6 +45,7 @@ mod verify;
 #[cfg(test)]
 mod tests;
 
+pub use access::{AccessChoice, RestoredAccess};
 pub use catalog::{Backup, RecoveryPoint};
 pub use changes::{IncompletePoints, Period, PeriodState, PointRequest, newest_point_ms, periods};
 pub use create::job::files::{UnfinishedJob, unfinished_jobs};

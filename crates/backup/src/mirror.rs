@@ -11,6 +11,7 @@
 //! token. Without a valid token, both clusters are compared again. No state is kept on the machine
 //! that runs the mirror.
 
+mod access;
 mod changes;
 mod claim;
 mod compare;
@@ -40,6 +41,7 @@ use crate::restore::{VERSION_HEADROOM, encode_records};
 use crate::source::Source;
 use crate::{Error, Observer};
 
+use access::AccessCopy;
 use changes::Changes;
 use claim::Claim;
 pub use cut_over::{CutOver, Snapshots};
@@ -61,10 +63,10 @@ pub struct Side {
 impl Side {
     /// Connects to a cluster and pins it, so that requests fail if it is later replaced or
     /// recovered. Messages refer to the cluster by `name`.
-    pub async fn connect(name: &str, source: Source) -> Result<Self, Error> {
-        let mut source = source.pin().await?;
+    pub async fn connect(name: &str, mut source: Source) -> Result<Self, Error> {
         // A cutover that is resumed finds its source retired.
         source.client = source.client.bypassing_closure();
+        let source = source.pin().await?;
         Ok(Self { name: name.to_owned(), partitions: source.partitions().await?.len(), source })
     }
 
@@ -94,6 +96,7 @@ pub struct Mirror {
     accepted_discards: Arc<Mutex<Discards>>,
     /// Whether this run may have written a key to the destination.
     has_written: Arc<AtomicBool>,
+    access: AccessCopy,
     observer: Arc<dyn Observer>,
 }
 
@@ -125,6 +128,7 @@ impl Mirror {
             after_recovery,
             accepted_discards,
             has_written,
+            access: AccessCopy::default(),
             observer,
         }
     }
@@ -152,11 +156,12 @@ impl Mirror {
         &self,
         then: impl AsyncFn(&Changes, &mut Claim, &mut Lag) -> Result<T, Stop>,
     ) -> Result<T, Error> {
+        self.check_access().await?;
         let filling = Filling::new(self.to.client(), marker::KEY, self.observer.as_ref()).await?;
         let mut claim = Claim::acquire(self, &filling).await?;
         *self.accepted_discards.lock() = claim.marker().source_discards.clone().unwrap_or_default();
 
-        let result = self.run_claimed(&mut claim, then).await;
+        let result = self.copy_access_during(Box::pin(self.run_claimed(&mut claim, then))).await;
         if result.is_err() && !self.has_written.load(Ordering::SeqCst) {
             claim.withdraw(&filling).await;
         }

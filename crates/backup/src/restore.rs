@@ -22,13 +22,17 @@ use kvapi::claim::{Claim, RESTORE_KEY as MARKER};
 use kvapi::{Client, Precondition};
 use tokio::sync::{Semaphore, mpsc};
 
+use super::access::Installer;
 use super::catalog::Backup;
 use super::contents::Contents;
 use super::filling::Filling;
 use super::pins::restore_pins;
 use super::source::Source;
 use super::tasks::spawned;
-use crate::{Error, Keys, Observer, Part, RestoreRequest, Selection, UnfinishedRestore};
+use crate::{
+    AccessChoice, Error, Keys, Observer, Part, RestoreRequest, RestoredAccess, Selection,
+    UnfinishedRestore,
+};
 
 use expected::{Expected, Horizons};
 pub use lane::encode_records;
@@ -52,6 +56,8 @@ pub struct RestoreOptions<'a> {
     pub request: &'a RestoreRequest,
     /// Skip damaged ranges instead of failing.
     pub skip_damaged: bool,
+    /// The default follows an earlier attempt or part.
+    pub access: AccessChoice,
     /// The share of the backup that this process restores.
     pub part: Part,
     /// Number of ranges that are restored at a time. By default it follows the nodes and the cores.
@@ -73,6 +79,7 @@ pub enum Restored {
         records_expired: u64,
         /// Whether an earlier attempt was resumed.
         is_resumed: bool,
+        access: RestoredAccess,
     },
     /// This process's part is stored, but the parts with these numbers are not.
     Part { remaining: Vec<usize> },
@@ -116,6 +123,9 @@ async fn restore_part(
     let client = &source.client;
     let partitions = source.partitions().await?.len();
     check_backup(client, options, partitions, observer.as_ref()).await?;
+    let begun = marker::read(client).await?.map(|stored| stored.marker.progress.access);
+    let choice = options.access.or(begun.unwrap_or_default());
+    Installer { backup, choice, observer: observer.as_ref() }.check(client).await?;
 
     // Consecutive ranges belong to the same partition, and so to the same few nodes. If all nodes
     // have every partition, that order is best, because it needs the fewest compactions.
@@ -131,6 +141,7 @@ async fn restore_part(
 
     let clock = client.clock().await?;
     let fresh = Progress::new(request.clone(), clock.now_ms(), part.count, lanes);
+    let fresh = Progress { access: choice, ..fresh };
     let filling = Filling::new(client, MARKER, observer.as_ref()).await?;
     let (mut stored, ownership, is_resumed) =
         marker::begin(&filling, &backup.label(), part, &fresh).await?;
@@ -160,8 +171,14 @@ async fn restore_part(
         writes: AtomicUsize::new(0),
         observer: Arc::clone(observer),
     });
+    let choice = choice.or(stored.marker.progress.access);
+    let installer = Installer { backup, choice, observer: observer.as_ref() };
     if !stored.marker.progress.parts[part.index].is_complete {
-        let result = store_part(client, part, (&stored, &ownership), &loader).await;
+        let result = Box::pin(async {
+            installer.install_early(&loader.client).await?;
+            store_part(client, part, (&stored, &ownership), &loader).await
+        });
+        let result = result.await;
         if result.is_err() && !is_resumed && loader.writes.load(Ordering::SeqCst) == 0 {
             ownership.withdraw(&filling).await;
         }
@@ -177,11 +194,12 @@ async fn restore_part(
 
     let content = compare(source, &stored, &loader).await?;
     let Expected { records_lost, records_expired, .. } = progress.expected;
+    let access = installer.install(&loader.client).await?;
 
     let deleted = loader.client.delete_once(MARKER.as_bytes(), Precondition::None).await;
     deleted.map_err(|cause| hints::cleanup_error(cause, records_lost))?;
     let _ = backup.target.delete_all(pins).await;
-    Ok(Restored::Backup { content, records_lost, records_expired, is_resumed })
+    Ok(Restored::Backup { content, records_lost, records_expired, is_resumed, access })
 }
 
 /// Makes the checks that need no download.

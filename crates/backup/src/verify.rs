@@ -14,7 +14,7 @@ use crate::changes;
 use crate::damage::{Loss, Marks, mark, unmark};
 use crate::health::{Health, State, Verdict};
 use crate::pins::Reader;
-use crate::{Error, ranges};
+use crate::{Error, access, ranges};
 
 /// Bounds the memory for the ranges that need not be read again, to about 300 MiB.
 const KNOWN_RANGES_MAX: usize = 28_000_000;
@@ -93,6 +93,10 @@ pub async fn verify(
             is_denied: false,
             health: Health::default(),
         });
+    }
+
+    for (name, damage) in access::verify(target, name).await? {
+        results.push(unreadable(name, damage));
     }
 
     Ok(results)

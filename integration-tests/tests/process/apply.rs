@@ -101,6 +101,9 @@ async fn a_cluster_grows_and_shrinks_beside_another_operators_staged_change() ->
     ensure!(plans(&cluster, 0).await?.len() == 1);
     expect(&cluster, &apply, 0, "no changes").await?;
 
+    let apply = declare(&cluster, "[settings]\ngrace = 0", "n1:z1 n2:z2 n3:z3 n4:z1 n5:z2")?;
+    expect(&cluster, &apply, 2, "shortens the grace period of plan 1").await?;
+
     let apply = declare(&cluster, "", THREE)?;
     expect(&cluster, &format!("{apply} --yes"), 4, "missing from the file: n4, n5").await?;
     expect(&cluster, &format!("{apply} --yes --drain --end-grace"), 0, "drain n4").await?;

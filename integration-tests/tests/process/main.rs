@@ -12,6 +12,7 @@
 //! shows the measurements. The logs of a failed test are kept, and with `RINGKV_KEEP_DATA=1` so is
 //! its data.
 
+mod access;
 mod any_node;
 mod apply;
 mod auto_repair;

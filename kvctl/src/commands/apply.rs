@@ -3,6 +3,7 @@
 //! The command keeps no state. It compares the file with the cluster, takes one step, and compares again,
 //! so it can be repeated, interrupted, or run twice at once.
 
+mod access;
 mod converge;
 mod difference;
 mod discovery;
@@ -14,8 +15,11 @@ mod waiting;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kvapi::Client;
+use kvapi::access::AccessEntry;
 use serde_json::json;
 
+use self::access::DeclaredAccess;
 pub(super) use self::converge::{Convergence, Drains, Options};
 use self::difference::Difference;
 use self::discovery::Discovery;
@@ -36,7 +40,7 @@ pub struct Args {
     /// The TOML file that declares the cluster, or - for standard input.
     file: Option<PathBuf>,
     /// Print the file of the running cluster.
-    #[arg(long, conflicts_with_all = ["file", "dry_run", "create", "drain", "end_grace"])]
+    #[arg(long, conflicts_with_all = ["file", "dry_run", "create", "drain", "end_grace", "revoke_undeclared"])]
     print: bool,
     /// Show the difference, and change nothing.
     #[arg(long)]
@@ -53,6 +57,9 @@ pub struct Args {
     /// End the grace period of drained nodes, and wait until they hold no replicas.
     #[arg(long)]
     end_grace: bool,
+    /// If the file declares tokens, revoke all others, except the token that this command uses.
+    #[arg(long)]
+    revoke_undeclared: bool,
     /// How long to wait for nodes that are down or have not registered.
     #[arg(long, default_value = "1m", value_parser = parse_span, value_name = "DURATION")]
     wait_for_nodes: Duration,
@@ -67,8 +74,10 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match &args.file {
         Some(path) => apply(globals, path, &args).await,
         None if args.print => {
-            let observation = Observation::fetch(&globals.client()).await?;
-            output::text(&ClusterFile::of(&observation).to_toml())
+            let client = globals.client();
+            let observation = Observation::fetch(&client).await?;
+            let access = DeclaredAccess::of_cluster(&client).await?;
+            output::text(&ClusterFile::of(&observation, access).to_toml())
         }
         None => Err(Failure::usage("missing FILE").with_hint(
             "`kvctl apply --print` prints a cluster's file, and `kvctl plan apply` applies staged \
@@ -85,12 +94,16 @@ async fn apply(globals: &Globals, path: &Path, args: &Args) -> Result<(), Failur
     let mut waiting = Waiting::new(timeout);
     let discovery = discovery::find(globals, &file, args.create, &mut waiting).await?;
     if let Discovery::Empty(nodes) = &discovery {
+        file.access.check_for_new_cluster(globals)?;
         report.show(vec![discovery::describe_creation(&file, nodes)])?;
     }
     // A new cluster has no data to move.
     let is_confirmed = args.yes || matches!(discovery, Discovery::Empty(_));
     let globals = match discovery {
-        Discovery::Empty(_) if args.dry_run => return report.finish(None),
+        Discovery::Empty(_) if args.dry_run => {
+            report.show(file.access.describe_creation())?;
+            return report.finish(None);
+        }
         Discovery::Cluster { endpoints, .. } if args.dry_run || !args.create => {
             Globals { endpoints, ..globals.clone() }
         }
@@ -110,15 +123,20 @@ async fn apply(globals: &Globals, path: &Path, args: &Args) -> Result<(), Failur
     for remark in difference.remarks() {
         note(&format!("note: {remark}"));
     }
+    let client = globals.client();
+    let compared = waiting.retry(async || compare_access(&client, &file, args).await);
+    let (revocations, access_changes) = compared.await?;
+    report.show(access_changes.iter().map(ToString::to_string).collect())?;
 
-    // Only the drains that were shown are permitted, even if the ring changes meanwhile.
+    // Only the drains and revocations that were shown are permitted, even if the cluster changes meanwhile.
     let shown = difference.leaving().filter(|_| args.drain).cloned().collect();
     let options = Options {
         drains: Drains::Only(shown),
         ends_grace: args.end_grace,
         overrides: args.overrides,
     };
-    let mut convergence = Convergence::new(globals, &file, options, waiting);
+    let mut convergence = Convergence::new(globals, &file, options, waiting).revoking(revocations);
+    convergence.warn_of_shorter_grace(&observation);
     let preview = convergence.review(&observation, &difference).await?;
     if let Some(preview) = preview.filter(|_| report.format == Format::Table) {
         output::text(&plan::summary(&preview))?;
@@ -127,7 +145,7 @@ async fn apply(globals: &Globals, path: &Path, args: &Args) -> Result<(), Failur
         return report.finish(Some(&observation.status.cluster_id));
     }
 
-    if difference.needs_confirmation() {
+    if difference.needs_confirmation() || !access_changes.is_empty() {
         output::confirm("These changes are applied to the cluster.", is_confirmed)?;
     }
     let interrupted = || {
@@ -138,6 +156,26 @@ async fn apply(globals: &Globals, path: &Path, args: &Args) -> Result<(), Failur
 
     note(&format!("Cluster {} matches the file.", observation.status.cluster_id));
     report.finish(Some(&observation.status.cluster_id))
+}
+
+/// Returns the IDs of the tokens to revoke, and all changes of the access. Reports the tokens that are left.
+async fn compare_access(
+    client: &Client,
+    file: &ClusterFile,
+    args: &Args,
+) -> Result<(Vec<String>, Vec<AccessEntry>), Failure> {
+    let revocations = match args.revoke_undeclared {
+        true => file.access.undeclared_tokens(client).await?,
+        false => Vec::new(),
+    };
+    let entries = file.access.preview(client, &revocations).await?;
+
+    let (changes, left): (Vec<_>, Vec<_>) = entries.into_iter().partition(AccessEntry::is_change);
+    let advice = if args.revoke_undeclared { "" } else { "; --revoke-undeclared revokes it" };
+    for AccessEntry { name, detail, .. } in left {
+        note(&format!("note: the token {name} stays: {detail}{advice}"));
+    }
+    Ok((revocations, changes))
 }
 
 /// The difference on standard output. JSON is a single document at the end.

@@ -1,5 +1,6 @@
 //! `kvctl backup`, and the options that it shares with `restore`, `undo` and `mirror`.
 
+mod access;
 mod create;
 mod export;
 mod follow;
@@ -29,6 +30,7 @@ use crate::libraries::Stderr;
 use crate::listing::warn_of_missing;
 use crate::output::{self, Format, bytes, count, entry};
 
+pub use access::{AccessArgs, AccessSummary};
 pub use keys::KeyFile;
 pub use point::{Origin, PointArgs, UsedTime};
 

@@ -96,13 +96,16 @@ fn parse_quota(text: &str) -> Result<QuotaSize, String> {
     if text.trim().eq_ignore_ascii_case("unlimited") {
         return Ok(QuotaSize(None));
     }
+    parse_quota_size(text).map(|bytes| QuotaSize(Some(bytes)))
+}
 
+pub fn parse_quota_size(text: &str) -> Result<u64, String> {
     let bytes = kvinput::value::size(text)?;
     let is_rounded_away = bytes == 0 && text.contains(|digit| matches!(digit, '1'..='9'));
     if is_rounded_away {
         return Err("this is less than one byte: add a unit, as in 0.5GiB".to_owned());
     }
-    Ok(QuotaSize(Some(bytes)))
+    Ok(bytes)
 }
 
 async fn list(client: &Client) -> Result<Limits, ClientError> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use backup::{CutOver, Mirror, Side};
 use serde::Serialize;
 
-use crate::commands::backup::ReadArgs;
+use crate::commands::backup::{AccessArgs, ReadArgs};
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::libraries::Stderr;
@@ -37,6 +37,8 @@ pub struct Args {
     #[arg(long)]
     after_recovery: bool,
     #[command(flatten)]
+    access: AccessArgs,
+    #[command(flatten)]
     reading: ReadArgs,
 }
 
@@ -56,7 +58,7 @@ struct CutOverSummary<'a> {
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
-    let Args { from, to, cut_over, after_recovery, reading } = args;
+    let Args { from, to, cut_over, after_recovery, access, reading } = args;
     let globals = Globals { timeout: globals.timeout.max(TIMEOUT_MIN), ..globals.clone() };
 
     let side = async |name: &str| {
@@ -65,7 +67,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     };
     let from_side = side(&from).await?;
     let to_side = side(&to).await?;
-    let mirror = Mirror::new(from_side, to_side, after_recovery, Arc::new(Stderr));
+    let mirror = Mirror::new(from_side, to_side, after_recovery, Arc::new(Stderr))
+        .with_access(access.choice());
 
     if !cut_over {
         output::note(SPLIT_WARNING);

@@ -10,8 +10,8 @@ use kvapi::{Client, ClientError};
 use serde::Serialize;
 
 use crate::commands::backup::{
-    KeyFile, Origin, PointArgs, ReadArgs, UsedTime, WorkerArgs, fail_if_lost, print_part,
-    with_reader,
+    AccessArgs, AccessSummary, KeyFile, Origin, PointArgs, ReadArgs, UsedTime, WorkerArgs,
+    fail_if_lost, print_part, with_reader,
 };
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
@@ -38,6 +38,8 @@ pub struct Args {
     /// Skip damaged chunks and restore the rest of the backup.
     #[arg(long)]
     skip_damaged: bool,
+    #[command(flatten)]
+    access: AccessArgs,
     /// Space in TMPDIR for sorting, which saves work on the nodes [default: half of the free space, at most 4GiB].
     #[arg(long, value_name = "BYTES", value_parser = parse_amount)]
     temp_space: Option<u64>,
@@ -62,6 +64,8 @@ struct RestoreSummary<'a> {
     stale_partitions: Vec<u32>,
     #[serde(skip_serializing_if = "<[u32]>::is_empty")]
     missing_partitions: &'a [u32],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    access: Option<AccessSummary<'a>>,
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
@@ -95,7 +99,7 @@ async fn open(globals: &Globals, args: &Args, reader: &Reader) -> Result<Backup,
         reader.find(args.name.as_deref()).await?;
     }
 
-    let client = globals.client();
+    let client = globals.client().bypassing_closure();
     let now_ms = Some(read_clock(&client).await?.now_ms());
     let Some(unfinished) = backup::unfinished_restore(&client).await? else {
         return args
@@ -191,14 +195,15 @@ async fn restore(globals: &Globals, args: &Args, backup: &Backup) -> Result<(), 
         backup,
         request: &args.request(),
         skip_damaged: args.skip_damaged,
+        access: args.access.choice(),
         part,
         concurrency,
         temp_bytes: args.temp_space,
     };
-    let (content, records_lost, records_expired, is_resumed) =
+    let (content, records_lost, records_expired, is_resumed, access) =
         match backup::restore(&source, options, &Stderr::shared()).await? {
-            Restored::Backup { content, records_lost, records_expired, is_resumed } => {
-                (content, records_lost, records_expired, is_resumed)
+            Restored::Backup { content, records_lost, records_expired, is_resumed, access } => {
+                (content, records_lost, records_expired, is_resumed, access)
             }
             Restored::Part { remaining } => {
                 output::note("The restore is finished once the remaining parts are complete.");
@@ -216,6 +221,7 @@ async fn restore(globals: &Globals, args: &Args, backup: &Backup) -> Result<(), 
         is_resumed,
         stale_partitions: backup.stale_partitions(),
         missing_partitions: &manifest.missing_partitions,
+        access: AccessSummary::of(&access),
     };
     let compared = match records_lost == 0 {
         true => "the cluster matches the backup",
@@ -229,12 +235,13 @@ async fn restore(globals: &Globals, args: &Args, backup: &Backup) -> Result<(), 
                 summary.at.map(|it| entry("time", &it.time)).unwrap_or_default(),
                 entry("records", &format!("{}, {}", summary.records, bytes(summary.bytes))),
                 entry("compared", compared),
+                summary.access.as_ref().map(AccessSummary::describe).unwrap_or_default(),
             ]
             .concat(),
         )?,
     }
     output::note(
-        "Backups do not include access tokens, rate limits, quotas or settings: create them again.",
+        "Backups do not include the cluster's settings: `kvctl settings` shows the current ones.",
     );
     if records_expired > 0 {
         output::note(&format!(

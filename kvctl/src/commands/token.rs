@@ -1,17 +1,20 @@
 //! `kvctl token`: manages access tokens.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use comfy_table::Cell;
-use kvapi::Client;
+use kvapi::access::{ACCESS_PATH, AccessReport, CurrentAccess, DeclareAccess, TokenRecord};
 use kvapi::token::{
     CreateToken, CreatedToken, ListedToken, REVOKE_TOKEN_PATH, RevokeToken, Scopes, TOKENS_PATH,
-    TokenInfo, TokenList, Tokens,
+    Token, TokenInfo, TokenList, Tokens,
 };
+use kvapi::{Client, ProblemCode};
+use serde_json::json;
 
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
-use crate::input::parse_duration;
+use crate::input::{self, parse_duration};
 use crate::output::{self, Format, note, utc};
 
 /// Arguments of `token`.
@@ -40,10 +43,24 @@ enum Command {
     },
     /// List the tokens.
     Ls,
+    /// Replace a token's scopes; its secret and its expiry stay the same.
+    Update {
+        /// Name of the token.
+        name: String,
+        #[command(flatten)]
+        allowed: ScopeArgs,
+    },
     /// Revoke a token.
     Revoke {
         /// Name of the token.
         name: String,
+    },
+    /// Print a new token without a cluster; it works once `kvctl apply` has declared its fingerprint.
+    Generate,
+    /// Print a token's fingerprint, which is not secret, for the file of `kvctl apply`.
+    Fingerprint {
+        /// File that contains the token, or - for standard input.
+        file: PathBuf,
     },
 }
 
@@ -68,25 +85,98 @@ struct ScopeArgs {
     admin: bool,
 }
 
+impl From<ScopeArgs> for Scopes {
+    fn from(ScopeArgs { read, write, metrics, view, admin }: ScopeArgs) -> Self {
+        Self { read, write, metrics, view, admin }
+    }
+}
+
 pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
     // The holder of the CA key can always manage tokens, and so is never locked out.
-    let client = globals.operator_client()?;
+    let client = || globals.operator_client();
     match command {
         Command::Create { name, allowed, expires } => {
-            let ScopeArgs { read, write, metrics, view, admin } = allowed;
-            let scopes = Scopes { read, write, metrics, view, admin };
             let millis = |it: Duration| u64::try_from(it.as_millis()).unwrap_or(u64::MAX);
-            let request = CreateToken { name, scopes, valid_ms: expires.map(millis) };
-            let created: CreatedToken = client.order(TOKENS_PATH, &request).await?;
-            if globals.output == Format::Json {
-                return output::json(&created);
-            }
-            note("Save this token now; it cannot be shown again:");
-            output::text(&format!("{}\n", created.token))
+            let request =
+                CreateToken { name, scopes: allowed.into(), valid_ms: expires.map(millis) };
+            create(globals, &client()?, &request).await
         }
-        Command::Ls => list(globals, &client.ask(TOKENS_PATH).await?),
-        Command::Revoke { name } => revoke(globals, &client, name).await,
+        Command::Ls => list(globals, &client()?.ask(TOKENS_PATH).await?),
+        Command::Update { name, allowed } => {
+            update(globals, &client()?, &name, allowed.into()).await
+        }
+        Command::Revoke { name } => revoke(globals, &client()?, name).await,
+        Command::Generate => generate(globals),
+        Command::Fingerprint { file } => print_fingerprint(globals, &file),
     }
+}
+
+async fn create(globals: &Globals, client: &Client, request: &CreateToken) -> Result<(), Failure> {
+    output::make_stdout_private()?;
+    let created: CreatedToken = client.order(TOKENS_PATH, request).await?;
+
+    if globals.output == Format::Json {
+        return output::json(&created);
+    }
+    note("Save this token now; it cannot be shown again:");
+    output::text(&format!("{}\n", created.token))
+}
+
+fn generate(globals: &Globals) -> Result<(), Failure> {
+    output::make_stdout_private()?;
+    let token = Token::new(rand::random(), rand::random());
+
+    if globals.output == Format::Json {
+        return output::json(&json!({"token": token.reveal(), "fingerprint": token.fingerprint()}));
+    }
+    note(&format!("Declare this token with:\nfingerprint = \"{}\"", token.fingerprint()));
+    output::text(&format!("{}\n", token.reveal()))
+}
+
+fn print_fingerprint(globals: &Globals, file: &Path) -> Result<(), Failure> {
+    // An error would repeat the argument.
+    if file.to_str().and_then(Token::parse).is_some() {
+        return Err(Failure::usage(
+            "expected the file that contains the token, not the token itself",
+        ));
+    }
+
+    let (source, _) = input::open(file)?;
+    let text = kvinput::text::read_small(source).map_err(|error| input::unreadable(file, error))?;
+    let token = Token::parse(text.trim()).ok_or_else(|| {
+        let name = input::name_of(file);
+        Failure::usage(format!("invalid token in {name}: expected only `rk_<id>_<secret>`"))
+    })?;
+
+    match globals.output {
+        Format::Json => output::json(&json!({"fingerprint": token.fingerprint()})),
+        Format::Table => output::text(&format!("{}\n", token.fingerprint())),
+    }
+}
+
+async fn update(
+    globals: &Globals,
+    client: &Client,
+    name: &str,
+    scopes: Scopes,
+) -> Result<(), Failure> {
+    let current = match client.ask::<CurrentAccess>(ACCESS_PATH).await {
+        Err(error) if error.problem().is_some_and(|it| it.code == ProblemCode::NoSuchRoute) => {
+            let failure = Failure::usage("the node's release cannot change a token's scopes");
+            return Err(failure.with_hint("upgrade all nodes, and run `kvctl upgrade finish`"));
+        }
+        current => current?,
+    };
+    let found =
+        current.list.tokens.into_iter().find(|token| token.name == name).ok_or_else(|| {
+            Failure::new(Exit::NotFound, format!("no token is named {name:?}"))
+                .with_hint("kvctl token ls")
+        })?;
+
+    let tokens = Some(vec![TokenRecord { scopes, ..found }]);
+    let request = DeclareAccess { tokens, ..DeclareAccess::default() };
+    client.order::<AccessReport>(ACCESS_PATH, &request).await?;
+    print(globals, &client.ask(TOKENS_PATH).await?)
 }
 
 async fn revoke(globals: &Globals, client: &Client, name: String) -> Result<(), Failure> {
@@ -156,22 +246,6 @@ fn print(globals: &Globals, tokens: &Tokens) -> Result<(), Failure> {
 }
 
 fn row(token: &TokenInfo) -> Vec<Cell> {
-    let Scopes { read, write, metrics, view, admin } = &token.scopes;
-    let keys = |verb: &str, prefixes: &[String]| {
-        prefixes
-            .iter()
-            .map(|prefix| format!("{verb} \"{}\"", output::printable(prefix.as_bytes())))
-            .collect::<Vec<_>>()
-    };
-    let flags = [("metrics", metrics), ("view", view), ("admin", admin)];
-    let flags = flags.iter().filter(|(_, is_set)| **is_set).map(|(name, _)| (*name).to_owned());
-    let allows: Vec<String> =
-        keys("read", read).into_iter().chain(keys("write", write)).chain(flags).collect();
     let expires = token.expires_at_ms.map_or("never".to_owned(), utc);
-    vec![
-        Cell::new(&token.name),
-        Cell::new(&token.id),
-        Cell::new(expires),
-        Cell::new(allows.join(", ")),
-    ]
+    vec![Cell::new(&token.name), Cell::new(&token.id), Cell::new(expires), Cell::new(&token.scopes)]
 }

@@ -179,6 +179,9 @@ impl Session {
             return Ok(Step::Displaced);
         }
 
+        let ends = (&self.source.client, archiver.target);
+        archiver.access.save_changes(ends, archiver.options.is_once, observer).await?;
+
         self.bases.refresh(&self.chain, observer).await?;
         let mut point =
             self.reader.read_point(&mut self.draft, &mut archiver.cuts, observer).await?;

@@ -260,6 +260,7 @@ impl Mirror {
                 Ok(self.freeze(&self.to, alive_at_ms).await?)
             });
             let to = to.await?;
+            Box::pin(self.copy_final_access()).await?;
 
             // The source must stop serving reads before the destination accepts a write.
             let is_retired = self.set_source_closure(claim, ClosureState::Retired).await?;

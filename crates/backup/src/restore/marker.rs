@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::expected::Expected;
 use super::lane::Advance;
 use crate::filling::Filling;
-use crate::{Error, Part, RestoreRequest};
+use crate::{AccessChoice, Error, Part, RestoreRequest};
 
 /// The value of the marker key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +40,8 @@ pub(super) struct Progress {
     /// The request that has begun the restore. Earlier releases omit it.
     #[serde(default)]
     pub request: Option<RestoreRequest>,
+    #[serde(default)]
+    pub access: AccessChoice,
     pub parts: Vec<PartProgress>,
     pub expected: Expected,
 }
@@ -257,6 +259,7 @@ impl Progress {
         Self {
             began_ms,
             request: Some(request),
+            access: AccessChoice::default(),
             parts: vec![part; parts],
             expected: Expected::default(),
         }

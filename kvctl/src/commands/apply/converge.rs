@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use kvapi::access::AccessEntry;
 use kvapi::plans::{
     ChangeRequest, Done, FORGET_NODE_PATH, MoveStage, ORDER_PATH, PLAN_START_PATH, PlanAction,
     PlanActionRequest, PlanAnswer, PlanPhase, PlanPreview, PlanRecord, REMOVE_NODE_PATH,
@@ -13,7 +14,7 @@ use placement::{NodeName, NodeState};
 use super::difference::{Difference, rejected};
 use super::file::ClusterFile;
 use super::observation::Observation;
-use super::settings;
+use super::settings::{self, Setting};
 use super::waiting::Waiting;
 use crate::commands::migrate::{self, AUTOMATIC_REPAIR, throttle};
 use crate::commands::plan::Overrides;
@@ -58,8 +59,12 @@ pub struct Convergence<'a> {
     file: &'a ClusterFile,
     options: Options,
     waiting: Waiting,
-    /// Settings are sent once, so that two runs with different files do not undo each other forever.
-    has_sent_settings: bool,
+    /// Settings and access are sent once, so that two runs with different files do not undo each other
+    /// forever.
+    is_configured: bool,
+    has_warned_of_grace: bool,
+    /// The IDs of the undeclared tokens to revoke.
+    revocations: Vec<String>,
     /// The last plan that this run has waited for.
     awaited_plan: Option<u64>,
 }
@@ -78,8 +83,27 @@ impl<'a> Convergence<'a> {
             file,
             options,
             waiting,
-            has_sent_settings: false,
+            is_configured: false,
+            has_warned_of_grace: false,
+            revocations: Vec::new(),
             awaited_plan: None,
+        }
+    }
+
+    /// Also revokes the tokens with these IDs.
+    pub(super) fn revoking(self, revocations: Vec<String>) -> Self {
+        Self { revocations, ..self }
+    }
+
+    /// Warns, once, if the file's grace period shortens the rollback window of a plan.
+    pub(super) fn warn_of_shorter_grace(&mut self, cluster: &Observation) {
+        let Some(grace_ms) = self.file.settings.get(&Setting::Grace) else { return };
+        let consequence =
+            throttle::shortened_grace(&cluster.plans, cluster.settings.grace_ms, *grace_ms);
+
+        if let Some(consequence) = consequence.filter(|_| !self.has_warned_of_grace) {
+            note(&format!("warning: {consequence}"));
+            self.has_warned_of_grace = true;
         }
     }
 
@@ -128,8 +152,8 @@ impl<'a> Convergence<'a> {
         if !cluster.status.availability.can_change_membership {
             return Ok(Step::Blocked(unavailable(cluster)));
         }
-        if !self.has_sent_settings && !difference.settings.is_empty() {
-            return self.configure(&difference).await;
+        if !self.is_configured && !difference.has_unchecked_changes() {
+            return self.configure(cluster, &difference).await;
         }
         if let Some(plan) = cluster.plan_in_progress() {
             return self.follow(plan, cluster, &difference).await;
@@ -181,17 +205,36 @@ impl<'a> Convergence<'a> {
             .with_hint(format!("kvctl migrate show {}", plan.id)))
     }
 
-    async fn configure(&mut self, difference: &Difference) -> Result<Step, Failure> {
-        let changed = difference.settings.iter().map(|(setting, _, value)| (*setting, *value));
-        let request = settings::request(&changed.collect());
-
-        match throttle::set(&self.globals, &request).await {
-            Ok(_) => {
-                self.has_sent_settings = true;
-                Ok(Step::Taken)
-            }
-            Err(error) => blocked_by(error),
+    /// Changes the settings and the access, once the cluster has accepted all parts of the file.
+    async fn configure(
+        &mut self,
+        cluster: &Observation,
+        difference: &Difference,
+    ) -> Result<Step, Failure> {
+        let file = self.file;
+        let access =
+            self.waiting.retry(async || file.access.preview(&self.client, &self.revocations).await);
+        let changes_access = access.await?.iter().any(AccessEntry::is_change);
+        if changes_access || !difference.settings.is_empty() {
+            self.review(cluster, difference).await?;
         }
+
+        if !difference.settings.is_empty() {
+            self.warn_of_shorter_grace(cluster);
+            let changed = difference.settings.iter().map(|(setting, _, value)| (*setting, *value));
+            let request = settings::request(&changed.collect());
+            if let Err(error) = throttle::set(&self.globals, &request).await {
+                return blocked_by(error);
+            }
+        }
+        if changes_access {
+            self.waiting
+                .retry(async || file.access.apply(&self.client, &self.revocations).await)
+                .await?;
+        }
+
+        self.is_configured = true;
+        Ok(Step::Taken)
     }
 
     /// Waits for a plan, whoever has started it.

@@ -186,6 +186,11 @@ impl Difference {
         !self.changes.is_empty() || !self.settings.is_empty() || self.factor.is_some()
     }
 
+    /// Returns whether the cluster cannot check the ring changes yet, because declared nodes are absent.
+    pub fn has_unchecked_changes(&self) -> bool {
+        !self.absent.is_empty() && (!self.changes.is_empty() || self.factor.is_some())
+    }
+
     pub fn remarks(&self) -> &[String] {
         &self.remarks
     }

@@ -12,6 +12,7 @@ use placement::{NodeName, ReplicationFactor, Weight, Zone};
 use serde::Deserialize;
 use toml::{Spanned, Value};
 
+use super::access::{DeclaredAccess, RawLimit, RawQuota, RawToken};
 use super::observation::Observation;
 use super::settings::{Setting, Settings};
 use crate::commands::init::{
@@ -28,6 +29,7 @@ pub struct ClusterFile {
     pub replication_factor: Option<u8>,
     pub(super) sizing: Sizing,
     pub(super) settings: Settings,
+    pub(super) access: DeclaredAccess,
     /// At least one node, each with its own name.
     pub nodes: Vec<DeclaredNode>,
 }
@@ -41,7 +43,7 @@ pub struct DeclaredNode {
 }
 
 /// A value with its position. It may be quoted or not, as people type it.
-type Field = Spanned<Value>;
+pub(super) type Field = Spanned<Value>;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -55,6 +57,9 @@ struct RawFile {
     settings: BTreeMap<Setting, Field>,
     #[serde(default, alias = "node")]
     nodes: Vec<RawNode>,
+    tokens: Option<Vec<RawToken>>,
+    limits: Option<Vec<Spanned<RawLimit>>>,
+    quotas: Option<Vec<Spanned<RawQuota>>>,
 }
 
 #[derive(Deserialize)]
@@ -67,9 +72,9 @@ struct RawNode {
 
 /// What is wrong with a file, and at which bytes.
 #[derive(Debug)]
-struct Invalid {
-    span: Option<Range<usize>>,
-    reason: String,
+pub(super) struct Invalid {
+    pub span: Option<Range<usize>>,
+    pub reason: String,
 }
 
 impl ClusterFile {
@@ -120,11 +125,16 @@ impl ClusterFile {
             sizing,
             settings,
             nodes: parse_nodes(&raw.nodes)?,
+            access: DeclaredAccess::parse(
+                raw.tokens.as_deref(),
+                raw.limits.as_deref(),
+                raw.quotas.as_deref(),
+            )?,
         })
     }
 
     /// Returns the file that a cluster matches.
-    pub fn of(observation: &Observation) -> Self {
+    pub(super) fn of(observation: &Observation, access: DeclaredAccess) -> Self {
         let Observation { status, members, settings, .. } = observation;
         let nodes = members.iter().map(|member| DeclaredNode {
             name: member.name.clone(),
@@ -137,11 +147,11 @@ impl ClusterFile {
             replication_factor: Some(status.replication_factor),
             sizing: Sizing { partitions: Some(status.partitions), ..Sizing::default() },
             settings: Setting::ALL.map(|setting| (setting, setting.value_in(settings))).into(),
+            access,
             nodes: nodes.collect(),
         }
     }
 
-    /// Returns a file that declares only the nodes of a cluster.
     /// Returns a file with other nodes, which keeps only the settings.
     pub fn with_nodes(&self, cluster_id: String, nodes: Vec<DeclaredNode>) -> Self {
         let settings = self.settings.clone();
@@ -173,11 +183,11 @@ impl ClusterFile {
             text.push_str(&line("zone", Some(Value::from(node.zone.as_str()))));
             text.push_str(&line("weight", node.weight));
         }
-        text
+        text + &self.access.to_toml()
     }
 }
 
-fn line(key: &str, value: Option<impl Display>) -> String {
+pub(super) fn line(key: &str, value: Option<impl Display>) -> String {
     value.map(|value| format!("{key} = {value}\n")).unwrap_or_default()
 }
 
@@ -216,7 +226,7 @@ fn parse_cluster_id(text: &str) -> Result<String, &'static str> {
     }
 }
 
-fn required<T, E: Display>(
+pub(super) fn required<T, E: Display>(
     key: &str,
     field: &Field,
     parse: impl FnOnce(&str) -> Result<T, E>,
@@ -230,7 +240,7 @@ fn required<T, E: Display>(
     })
 }
 
-fn optional<T, E: Display>(
+pub(super) fn optional<T, E: Display>(
     key: &str,
     field: &Option<Field>,
     parse: impl FnOnce(&str) -> Result<T, E>,

@@ -85,17 +85,13 @@ impl Setting {
 
     /// Formats a value exactly, as TOML.
     pub fn format(self, value: u64) -> String {
-        let units = match self {
+        match self {
             Self::RepairAfter | Self::Grace | Self::ScrubEvery | Self::ElectionTimeout => {
-                DURATION_UNITS
+                format_with(DURATION_UNITS, value)
             }
-            Self::BytesPerSecond => SIZE_UNITS,
-            Self::MovesPerNode | Self::MembershipVoters => return value.to_string(),
-            Self::ReadLeases => return (value > 0).to_string(),
-        };
-        match units.into_iter().find(|(_, size)| value > 0 && value.is_multiple_of(*size)) {
-            Some((unit, size)) => format!("\"{}{unit}\"", value / size),
-            None => value.to_string(),
+            Self::BytesPerSecond => format_size(value),
+            Self::MovesPerNode | Self::MembershipVoters => value.to_string(),
+            Self::ReadLeases => (value > 0).to_string(),
         }
     }
 
@@ -110,6 +106,18 @@ impl Setting {
             Self::ElectionTimeout => settings.election_timeout_ms,
             Self::ReadLeases => settings.read_leases.into(),
         }
+    }
+}
+
+/// Formats a number of bytes exactly, as TOML.
+pub fn format_size(bytes: u64) -> String {
+    format_with(SIZE_UNITS, bytes)
+}
+
+fn format_with(units: [(&str, u64); 4], value: u64) -> String {
+    match units.into_iter().find(|(_, size)| value > 0 && value.is_multiple_of(*size)) {
+        Some((unit, size)) => format!("\"{}{unit}\"", value / size),
+        None => value.to_string(),
     }
 }
 

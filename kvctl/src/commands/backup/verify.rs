@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use backup::{State, Verified};
+use backup_format::access::ACCESS;
 use backup_format::layout::CHANGES;
 use comfy_table::Cell;
 
@@ -69,6 +70,14 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         .with_hint(
             "`kvctl backup ls` shows them; the archiver takes a new base, and they are reported \
              until they are pruned",
+        ));
+    }
+
+    if first.name.starts_with(&format!("{ACCESS}/")) {
+        let message = "the newest list of tokens, rate limits and quotas is damaged";
+        return Err(Failure::new(Exit::CheckFailed, message).with_hint(
+            "the next backup of that cluster replaces it; if the cluster is gone, delete the file to use \
+             the list before it",
         ));
     }
 

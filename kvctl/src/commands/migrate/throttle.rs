@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use kvapi::plans::{ClusterSettings, MIGRATIONS_PATH, Migrations, SETTINGS_PATH, SettingsRequest};
+use kvapi::plans::{
+    ClusterSettings, MIGRATIONS_PATH, Migrations, PlanRecord, SETTINGS_PATH, SettingsRequest,
+};
 use kvapi::{Client, ClientError};
 
 use crate::exit::Failure;
@@ -205,17 +207,22 @@ async fn confirm_shorter_grace(client: &Client, grace_ms: u64) -> Result<(), Fai
         return Ok(());
     }
     let migrations: Migrations = client.ask(MIGRATIONS_PATH).await?;
-    let Some(plan) = migrations.plans.iter().find(|plan| plan.grace_ends_at.is_some()) else {
-        return Ok(());
-    };
-    let consequence = format!(
+    match shortened_grace(&migrations.plans, settings.grace_ms, grace_ms) {
+        Some(consequence) => output::confirm(&consequence, false),
+        None => Ok(()),
+    }
+}
+
+/// Describes how a new grace period shortens the rollback window of a plan, if it does.
+pub fn shortened_grace(plans: &[PlanRecord], current_ms: u64, new_ms: u64) -> Option<String> {
+    let plan = plans.iter().find(|plan| plan.grace_ends_at.is_some() && new_ms < current_ms)?;
+    Some(format!(
         "This also shortens the grace period of plan {} from {} to {}; the old replicas are \
          deleted when it ends.",
         plan.id,
-        span(settings.grace_ms),
-        span(grace_ms),
-    );
-    output::confirm(&consequence, false)
+        span(current_ms),
+        span(new_ms),
+    ))
 }
 
 /// Parses a duration that may be zero.

@@ -50,3 +50,62 @@ fn mistakes_are_rejected_with_their_cause() {
         assert!(error.contains(expected), "{text}: {error}");
     }
 }
+
+fn token(name: &str, digit: char, lines: &str) -> String {
+    let [id, hash] = [16, 64].map(|length| digit.to_string().repeat(length));
+    format!("[[tokens]]\nname = \"{name}\"\nfingerprint = \"{id} {hash}\"\n{lines}\n")
+}
+
+#[test]
+fn printed_tokens_limits_and_quotas_read_back_the_same() {
+    let text = [
+        NODE,
+        &token("shop", 'A', "read = [\" a\\\"\", \"\"]\nexpires = 2030-01-31T01:00:00.5+01:00"),
+        &token("ops", 'b', "admin = true\nview = true"),
+        "[[limits]]\nprefix = \"a \"\nreads = 0\nwrites = \"18446744073709551615\"\n",
+        "[[quotas]]\nprefix_b64 = \"_w\"\nbytes = \"1.5 GiB\"\n",
+        "[[quotas]]\nprefix = \"\"\nbytes = 0\n",
+    ];
+    let file = ClusterFile::parse(&text.concat()).unwrap();
+    let printed = file.to_toml();
+
+    assert!(
+        printed.contains("2030-01-31T00:00:00.500Z") && printed.contains("\"a \""),
+        "{printed}"
+    );
+    assert_eq!(ClusterFile::parse(&printed).unwrap(), file);
+}
+
+#[test]
+fn an_empty_section_differs_from_a_missing_one() {
+    let access = |text: &str| ClusterFile::parse(&format!("{text}\n{NODE}")).unwrap().access;
+
+    assert_eq!(access(""), DeclaredAccess::default());
+    assert_ne!(access("limits = []"), DeclaredAccess::default());
+}
+
+#[test]
+fn mistakes_in_tokens_limits_and_quotas_are_rejected_with_their_cause() {
+    let view = "view = true";
+    let secret = format!("rk_{}_{}", "1".repeat(16), "2".repeat(64));
+    let limit = "[[limits]]\nprefix = \"a\"\n";
+
+    for (text, expected) in [
+        (token("a b", '1', view), "invalid name"),
+        (token("a", '1', ""), "set read, write"),
+        (token("a", 'x', view), "invalid fingerprint"),
+        (format!("[[tokens]]\nname = \"a\"\nfingerprint = \"{secret}\""), "invalid fingerprint"),
+        (token("a", '1', view) + &token("a", '2', view), "declared twice"),
+        (token("a", '1', view) + &token("b", '1', view), "declared twice"),
+        (token("a", '1', "view = true\nexpires = \"90d\""), "a time with its zone"),
+        (token("a", '1', "reads = [\"a\"]"), "unknown field `reads`"),
+        (limit.to_owned(), "needs reads or writes"),
+        (format!("{limit}reads = -1"), "invalid reads"),
+        (format!("{limit}reads = 1\n{limit}writes = 1"), "declared twice"),
+        ("[[quotas]]\nbytes = 1".to_owned(), "either prefix or prefix_b64"),
+        ("[[quotas]]\nprefix = \"a\"\nbytes = 0.1".to_owned(), "less than one byte"),
+    ] {
+        let error = error_of(&format!("{NODE}{text}"));
+        assert!(error.contains(expected) && !error.contains(&secret), "{text}: {error}");
+    }
+}
