@@ -15,7 +15,6 @@ use futures_util::future::BoxFuture;
 use kvadmin::hot_keys::HottestKeys;
 use kvadmin::view::View;
 use kvapi::NodeInfo;
-use kvapi::cuts::CutRequest;
 use kvapi::scan::ScanOrder;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::bootstrap::BootstrapSummary;
@@ -41,7 +40,7 @@ use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
 use crate::router::contents::{Contents, ContentsRequest, WantedChanges};
-use crate::router::cuts::TakenCut;
+use crate::router::cuts::{CutOutcome, WantedCut};
 use crate::router::{Consistency, KeyPage, Located, RecordsByKey, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
@@ -453,13 +452,12 @@ pub trait AdminService: KeyService {
     /// Makes all partitions stop recording their changes for continuous backups.
     fn stop_recording(&self, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>>;
 
-    /// Takes a cut for a backup. Returns `None` if the request is conditional and no cut is needed.
-    /// Needs feature level 15.
+    /// Takes a cut for a backup. Needs feature level 15.
     fn take_cut(
         &self,
-        request: CutRequest,
+        wanted: WantedCut,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<TakenCut>, RequestError>>;
+    ) -> BoxFuture<'_, Result<CutOutcome, RequestError>>;
 
     /// Renews or releases a cut on all nodes that respond.
     fn retain_cut(&self, cut: CutId, retention: CutRetention) -> BoxFuture<'_, ()>;

@@ -4,12 +4,16 @@
 //! encoding of the `backup-format` crate. The records end with their count and digest; a response
 //! without this trailer is truncated. `PUT` stores records in the same encoding.
 
+use http::HeaderName;
 use placement::PartitionId;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 /// Path of the contents endpoint.
 pub const CONTENTS_PATH: &str = "/v1/admin/contents";
+
+/// In a `GET`: return only the keys with this prefix, given in base64url. Nodes before 0.7.0 ignore it.
+pub const KV_KEY_PREFIX: HeaderName = HeaderName::from_static("kv-key-prefix");
 
 /// Maximum size of the records in one `PUT`, in bytes. The largest possible record fits.
 pub const RESTORE_BYTES_MAX: usize = 20 << 20;

@@ -39,10 +39,14 @@ pub const CUT_SPACE_HINT: &str = "free disk space on this node";
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct CutRequest {
-    /// Hold all writes for a moment, so that the cut is the cluster's state at one instant. Needs an
-    /// admin token. Otherwise only the writes of transactions wait.
+    /// Hold all writes for a moment, so that the cut is the cluster's state at one instant. Otherwise
+    /// only the writes of transactions wait. Tokens without the `admin` scope need feature level 19,
+    /// and share a budget of 1% of the time.
     #[serde(default)]
     pub instant: bool,
+    /// With `instant`: take an atomic cut if an instant cut is not allowed, or fails.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub or_atomic: bool,
     /// Take no cut if no transaction has ever written to several partitions.
     #[serde(default)]
     pub if_needed: bool,
@@ -56,6 +60,9 @@ pub struct Cut {
     pub id: Option<String>,
     /// How long writes were held, in milliseconds.
     pub hold_ms: u64,
+    /// Why the cut is only atomic, although an instant cut was requested with `or_atomic`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback: Option<String>,
 }
 
 /// A request to renew or release a cut.
@@ -72,7 +79,13 @@ impl CutRequest {
     /// Creates a request.
     #[must_use]
     pub fn new(instant: bool, if_needed: bool) -> Self {
-        Self { instant, if_needed }
+        Self { instant, if_needed, or_atomic: false }
+    }
+
+    /// Requests an instant cut, or else an atomic cut. Nodes before 0.7.0 reject this as malformed.
+    #[must_use]
+    pub fn instant_or_atomic() -> Self {
+        Self { instant: true, if_needed: false, or_atomic: true }
     }
 }
 
@@ -80,7 +93,7 @@ impl Cut {
     /// Describes a cut that was taken.
     #[must_use]
     pub fn new(id: String, hold_ms: u64) -> Self {
-        Self { id: Some(id), hold_ms }
+        Self { id: Some(id), hold_ms, fallback: None }
     }
 }
 

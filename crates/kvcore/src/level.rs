@@ -260,6 +260,8 @@ impl Level {
     pub const PROTECTED_OLD_OWNERS: Self = Self(19);
     /// Nodes confirm each other's leaderships for reads outside the core, and leases are a setting.
     pub const CONFIRMED_READS: Self = Self(19);
+    /// The cuts of tokens without the `admin` scope share a budget, and can be instant.
+    pub const HOLD_BUDGET: Self = Self(19);
     /// A write can carry the time of its first attempt, and then does not take effect late.
     pub const WRITE_STAMPS: Self = Self(19);
     /// A cluster rejects clients while it is being filled, and after it was retired.

@@ -158,10 +158,26 @@ impl ReadPoint {
         &self,
         partition: PartitionId,
         generation: Generation,
+        visit: impl FnMut(&[u8], Record) -> ControlFlow<()>,
+    ) -> Result<bool, StorageError> {
+        self.records_with_prefix(partition, generation, b"", visit)
+    }
+
+    /// Like [`ReadPoint::records`], for the keys with a prefix.
+    pub fn records_with_prefix(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        prefix: &[u8],
         mut visit: impl FnMut(&[u8], Record) -> ControlFlow<()>,
     ) -> Result<bool, StorageError> {
-        let mut iterator = self.scan(Family::Data, keys::data_range(partition, generation));
-        while let Some((key, record)) = iterator.item() {
+        let mut range = keys::data_range(partition, generation);
+        range.from.extend_from_slice(prefix);
+
+        let mut iterator = self.scan(Family::Data, range);
+        while let Some((key, record)) = iterator.item()
+            && key[DATA_PREFIX_BYTES..].starts_with(prefix)
+        {
             let record = Record::decode(Bytes::copy_from_slice(record)).map_err(|error| {
                 StorageError::contradiction(Family::Data, key, error.to_string())
             })?;

@@ -225,6 +225,7 @@ impl Node {
             rounds,
             event_reads: Default::default(),
             usage_lock: Default::default(),
+            hold_budget: Default::default(),
             activity: Default::default(),
             lock_queues: Default::default(),
             scans: Scans::new().map_err(StartError::Thread)?,

@@ -145,6 +145,10 @@ impl PeerService for PeerHandler {
                 self.router.retain_cut_locally(cut, retention);
                 responder.respond(PeerResponse::Done);
             }
+            PeerRequest::HoldBudget(call) => {
+                let verdict = self.router.store().use_hold_budget(call);
+                responder.respond(to_response(verdict, PeerResponse::HoldVerdict));
+            }
             PeerRequest::Wounded(id) => {
                 self.router.with_state(|state| state.note_wounded(id));
                 responder.respond(PeerResponse::Done);

@@ -12,7 +12,6 @@ use kvadmin::status::nodes::ReportingNode;
 use kvadmin::view::View;
 use kvapi::admin::{NodeInfo, NodeStage};
 use kvapi::alarms::AlarmKind;
-use kvapi::cuts::CutRequest;
 use kvapi::scan::ScanOrder;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::bootstrap::BootstrapSummary;
@@ -39,7 +38,7 @@ use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
 use crate::router::contents::{Contents, ContentsRequest, CutChoice, WantedChanges};
-use crate::router::cuts::TakenCut;
+use crate::router::cuts::{CutOutcome, WantedCut};
 use crate::router::{Consistency, KeyPage, Located, RecordsByKey, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
@@ -423,9 +422,9 @@ impl AdminService for NodeService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Contents, RequestError>> {
         Box::pin(async move {
+            let is_unaware_of_cuts = wanted.cut == CutChoice::Unspecified && !wanted.is_digest_only;
             let contents = self.node.router().contents(wanted, deadline).await?;
-            if contents.needs_cut && wanted.cut == CutChoice::Unspecified && !wanted.is_digest_only
-            {
+            if contents.needs_cut && is_unaware_of_cuts {
                 let detail = "an older kvctl has read partitions for a backup or a mirror without a \
                     cut, so its result may have parts of transactions: upgrade kvctl, and take a new backup; \
                     this alarm clears after an hour";
@@ -445,10 +444,10 @@ impl AdminService for NodeService {
 
     fn take_cut(
         &self,
-        request: CutRequest,
+        wanted: WantedCut,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<TakenCut>, RequestError>> {
-        Box::pin(self.node.router.take_cut(request, deadline))
+    ) -> BoxFuture<'_, Result<CutOutcome, RequestError>> {
+        Box::pin(self.node.router.take_cut(wanted, deadline))
     }
 
     fn retain_cut(&self, cut: CutId, retention: CutRetention) -> BoxFuture<'_, ()> {

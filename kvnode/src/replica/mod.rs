@@ -5,6 +5,7 @@ mod counters;
 mod cursors;
 mod events;
 mod follower_reads;
+mod hold_budget;
 mod hung_reads;
 pub(crate) mod lock_queues;
 mod locks;

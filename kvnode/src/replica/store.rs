@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
+use kvcore::decisions::hold_budget::HoldBudget;
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::stamp::Stamp;
 use kvcore::transaction::serve::rounds::WaitingRead;
@@ -68,6 +69,7 @@ pub(crate) struct LocalStore {
     pub disk_reads: DiskReads,
     pub event_reads: EventReads,
     pub usage_lock: UsageLock,
+    pub hold_budget: Arc<parking_lot::Mutex<HoldBudget>>,
     pub lock_queues: LockQueues,
     pub transactions: TransactionQueues,
     pub scripts: Scripts,

@@ -128,6 +128,7 @@ impl Router {
         let (chunks, unsent) = mpsc::channel(CHUNKS_MAX);
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(forward(unsent, sender, lease));
+        let is_digest_only = request.is_digest_only;
         let reader = Reader {
             store: self.store.clone(),
             point,
@@ -138,7 +139,7 @@ impl Router {
             chunks,
             _permit: permit,
         };
-        match request.is_digest_only {
+        match is_digest_only {
             true => drop(tokio::spawn(reader.wait_and_start(Arc::clone(&self.readers)))),
             false => reader.start(None).map_err(|error| unreadable(error.to_string()))?,
         }
@@ -374,7 +375,7 @@ impl Reader {
         let mut chunk = BytesMut::new();
         let mut digest = ContentDigest::default();
 
-        let is_complete = point.records(partition, generation, |key, record: Record| {
+        let visit = |key: &[u8], record: Record| {
             // Some clients need only the snapshot's index and version, and disconnect immediately.
             if self.chunks.is_closed() {
                 return ControlFlow::Break(());
@@ -419,7 +420,9 @@ impl Reader {
             }
             sent_at = Instant::now();
             send_chunk(&self.store, &self.chunks, &mut chunk)
-        })?;
+        };
+        let is_complete =
+            point.records_with_prefix(partition, generation, &self.request.prefix, visit)?;
 
         // Without its end, the client discards the response.
         let is_linearizable = self.request.is_linearizable;

@@ -10,9 +10,11 @@ use placement::PartitionId;
 use tokio::sync::mpsc::Receiver;
 
 /// Options for exporting a partition.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct ContentsRequest {
     pub partition: PartitionId,
+    /// Keys without this prefix are omitted.
+    pub prefix: Bytes,
     /// Whether to get a read index from the leader first, so that the export includes every
     /// committed write.
     pub is_linearizable: bool,

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
+use kvcore::decisions::hold_budget::{HoldCall, HoldVerdict};
 use kvcore::partition::Command;
 use kvcore::read_gate::ReadTicket;
 use kvcore::routing::Policy;
@@ -163,6 +164,29 @@ impl Request for ClusterRequest {
     fn from_peer(response: PeerResponse) -> Result<ClusterOutcome, Rejection> {
         match response {
             PeerResponse::Cluster(outcome) => Ok(outcome),
+            other => Err(other.into_rejection()),
+        }
+    }
+}
+
+impl Request for HoldCall {
+    type Response = HoldVerdict;
+
+    fn policy(&self) -> Policy {
+        Policy::READ
+    }
+
+    async fn execute(self, store: &LocalStore, _: Instant) -> Result<HoldVerdict, Rejection> {
+        store.use_hold_budget(self)
+    }
+
+    fn to_peer(self) -> PeerRequest {
+        PeerRequest::HoldBudget(self)
+    }
+
+    fn from_peer(response: PeerResponse) -> Result<HoldVerdict, Rejection> {
+        match response {
+            PeerResponse::HoldVerdict(verdict) => Ok(verdict),
             other => Err(other.into_rejection()),
         }
     }

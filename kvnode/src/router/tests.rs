@@ -214,6 +214,7 @@ async fn setup(scripts: [Script; 3]) -> Setup {
         scripts: Scripts::new(&Pool::new(32 << 20)),
         event_reads: Default::default(),
         usage_lock: Default::default(),
+        hold_budget: Default::default(),
         activity: Default::default(),
         lock_queues: Default::default(),
         scans: Scans::new().unwrap(),

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use kvadmin::hot_keys::HottestKeys;
 use kvapi::Consistency;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterState, Registration};
+use kvcore::decisions::hold_budget::{HoldCall, HoldVerdict};
 use kvcore::identity::Fence;
 use kvcore::listing::{ForwardRange, KeyRange, ScanResult};
 use kvcore::log_summary::Anchor;
@@ -213,6 +214,8 @@ pub enum PeerRequest {
     ConfirmLeaders { partitions: Vec<PartitionId> },
     /// Like [`PeerRequest::Write`], but only while the stamp is valid. Since feature level 19.
     StampedWrite { partition: PartitionId, command: Command, stamp: Stamp },
+    /// Use the budget for holds. The receiver must lead the partition that keeps it. Since feature level 19.
+    HoldBudget(HoldCall),
 }
 
 /// The response to a [`PeerRequest`].
@@ -316,6 +319,8 @@ pub enum PeerResponse {
     RecordFound(bool),
     /// One item for each requested partition. Since feature level 19.
     LeadersConfirmed(Confirmations),
+    /// The decision of the budget for holds. Since feature level 19.
+    HoldVerdict(HoldVerdict),
 }
 
 /// A node's identity.
@@ -394,6 +399,7 @@ impl PeerRequest {
                 | Self::FlushScripts
                 | Self::TransactionStatus { .. }
                 | Self::RetainCut { .. }
+                | Self::HoldBudget(_)
                 | Self::Wounded(_)
                 | Self::IsUncommitted(_)
                 | Self::FindRecord { .. }
@@ -535,6 +541,7 @@ impl PeerResponse {
                 | Self::Done
                 | Self::Turn(_)
                 | Self::RecordFound(_)
+                | Self::HoldVerdict(_)
                 | Self::IsUncommitted(_)
                 | Self::ReadIndex(_)
                 | Self::Compaction(_)

@@ -9,8 +9,9 @@ use super::call::{Call, Effect, Target};
 use super::operations::uri;
 use super::{Client, ClientError, Download};
 use crate::changes::{CHANGES_PATH, ChangesRequest};
-use crate::contents::{CONTENTS_PATH, ContentsParams, PartitionHead};
+use crate::contents::{CONTENTS_PATH, ContentsParams, KV_KEY_PREFIX, PartitionHead};
 use crate::cuts::{CUT_NEEDED, KV_CUT, NO_CUT};
+use crate::paths::encode_key64;
 
 /// Maximum length of the header line.
 const HEAD_BYTES_MAX: usize = 4 << 10;
@@ -43,7 +44,7 @@ impl Client {
         address: &str,
         params: &ContentsParams,
     ) -> Result<Contents, ClientError> {
-        self.request_contents(address, params, None).await
+        self.request_contents(address, params, HeaderMap::new()).await
     }
 
     /// Requests a whole partition as of the [cut](crate::cuts) with this ID. `None` reads the
@@ -59,10 +60,31 @@ impl Client {
         params: &ContentsParams,
         cut: Option<&str>,
     ) -> Result<Contents, ClientError> {
+        self.contents_with_prefix(address, params, cut, b"").await
+    }
+
+    /// Like [`Client::contents_at`], but lets the node omit the keys that lack a prefix. A node before
+    /// 0.7.0 returns all keys.
+    ///
+    /// # Errors
+    /// As for [`Client::contents_at`].
+    pub async fn contents_with_prefix(
+        &self,
+        address: &str,
+        params: &ContentsParams,
+        cut: Option<&str>,
+        prefix: &[u8],
+    ) -> Result<Contents, ClientError> {
         let text = cut.unwrap_or(NO_CUT);
         let header = HeaderValue::from_str(text)
             .map_err(|_| ClientError::Argument { reason: format!("invalid cut ID {text:?}") })?;
-        let contents = self.request_contents(address, params, Some(header)).await?;
+        let mut headers = HeaderMap::from_iter([(KV_CUT, header)]);
+        if !prefix.is_empty() {
+            let encoded = HeaderValue::try_from(encode_key64(prefix)).expect("base64 is ASCII");
+            headers.insert(KV_KEY_PREFIX, encoded);
+        }
+
+        let contents = self.request_contents(address, params, headers).await?;
         // An older node ignores the header, and a proxy may drop it.
         if cut.is_some() && contents.cut() != cut {
             let reason = format!("the response does not confirm cut {text} in `KV-Cut`");
@@ -75,7 +97,7 @@ impl Client {
         &self,
         address: &str,
         params: &ContentsParams,
-        cut: Option<HeaderValue>,
+        headers: HeaderMap,
     ) -> Result<Contents, ClientError> {
         let mut path = format!(
             "{CONTENTS_PATH}?partition={}&stale={}&digest={}&alive_at_ms={}",
@@ -87,7 +109,7 @@ impl Client {
 
         let mut request = Request::new(Full::new(Bytes::new()));
         *request.uri_mut() = uri(&path)?;
-        request.headers_mut().extend(cut.map(|cut| (KV_CUT, cut)));
+        *request.headers_mut() = headers;
 
         let (headers, mut body) = self.download(address, request).await?;
         let cut = headers.get(KV_CUT).cloned();

@@ -14,7 +14,7 @@ use http::{HeaderMap, StatusCode};
 use kvadmin::view::View;
 use kvapi::ProblemCode;
 use kvapi::contents::{
-    CONTENTS_PATH, ContentsParams, PartitionHead, RESTORE_BYTES_MAX, RestoreParams,
+    CONTENTS_PATH, ContentsParams, KV_KEY_PREFIX, PartitionHead, RESTORE_BYTES_MAX, RestoreParams,
 };
 use kvapi::cuts::{CUT_NEEDED, KV_CUT, NO_CUT};
 use kvapi::headers::CONTENT_TYPE_DEFAULT;
@@ -61,6 +61,7 @@ const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
         ContentsParams,
         ("KV-Cut" = Option<String>, Header, pattern = "^([0-9a-f]{16}|none)$",
             description = "The ID of the cut to read, or `none` to accept that transactions may be split"),
+        ("KV-Key-Prefix" = Option<String>, Header, description = "Return only the keys with this prefix, in base64url"),
     ),
     responses((status = 200, description = "The contents of the partition", content_type = CONTENT_TYPE_DEFAULT, body = Binary))
 )]
@@ -80,6 +81,7 @@ pub async fn contents(
 
     let contents_request = ContentsRequest {
         partition,
+        prefix: parse_prefix(&headers)?,
         cut,
         is_linearizable: !params.stale,
         is_digest_only: params.digest,
@@ -142,6 +144,15 @@ pub(super) fn streamed(
     });
     let kind = HeaderValue::from_static(CONTENT_TYPE_DEFAULT);
     ([(CONTENT_TYPE, kind)], Body::from_stream(pieces)).into_response()
+}
+
+fn parse_prefix(headers: &HeaderMap) -> Result<Bytes, ApiError> {
+    let Some(value) = headers.get(KV_KEY_PREFIX).filter(|value| !value.is_empty()) else {
+        return Ok(Bytes::new());
+    };
+    kvapi::paths::decode_key64(&String::from_utf8_lossy(value.as_bytes())).map_err(|error| {
+        reject(ProblemCode::MalformedRequest, format!("invalid `KV-Key-Prefix`: {error}"))
+    })
 }
 
 fn parse_cut(headers: &HeaderMap) -> Result<CutChoice, ApiError> {

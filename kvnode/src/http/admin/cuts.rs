@@ -15,6 +15,7 @@ use crate::frontend::rejection::{ApiError, not_initialised, reject, request_reje
 use crate::http::kv::key_params::TimeoutHeader;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
+use crate::router::cuts::{CutOutcome, Fallback, WantedCut, WantedKind};
 use crate::rpc::transactions::CutRetention;
 use crate::runtime::clock;
 
@@ -25,7 +26,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// Take a cut: a state of every partition in which each transaction is whole or absent.
 ///
 /// The writes of transactions wait meanwhile. Read the cut with the header `KV-Cut` on `GET /v1/admin/contents`, renew it
-/// at least every ten minutes, and release it afterwards. Requires read access to all keys, and an admin for `instant`.
+/// at least every ten minutes, and release it afterwards. Requires read access to all keys. Tokens without the
+/// `admin` scope share a budget for `instant`, and get 429 beyond it.
 #[utoipa::path(
     post,
     path = CUTS_PATH,
@@ -42,22 +44,55 @@ pub async fn take_cut(
     headers: HeaderMap,
     Json(request): Json<CutRequest>,
 ) -> Result<Json<Cut>, ApiError> {
-    if request.instant {
-        caller.require(Permission::Admin)?;
-    }
     // The local view may be behind, and transactions may already run.
     let view = app.admin().newest_view().await.ok_or_else(not_initialised)?;
-    if view.state.level < Level::TRANSACTIONS && request.if_needed && !request.instant {
+    let mut kind = wanted_kind(request);
+    if view.state.level < Level::TRANSACTIONS && kind == WantedKind::AtomicIfNeeded {
         return Ok(Json(Cut::default()));
     }
+
+    let is_admin = caller.require(Permission::Admin).is_ok();
+    let has_budget = view.state.level >= Level::HOLD_BUDGET;
+    let mut fallback = None;
+    match kind {
+        WantedKind::Instant if !has_budget => caller.require(Permission::Admin)?,
+        WantedKind::InstantOrAtomic if !has_budget && !is_admin => {
+            kind = WantedKind::Atomic;
+            fallback = Some(Fallback::Level);
+        }
+        WantedKind::Instant
+        | WantedKind::InstantOrAtomic
+        | WantedKind::Atomic
+        | WantedKind::AtomicIfNeeded => {}
+    }
     app.require_level(Level::TRANSACTIONS, "a cut")?;
+
     let timeout = kvapi::headers::timeout(&headers).ok().flatten().unwrap_or(TIMEOUT_MAX);
     let deadline = clock::cutoff(Instant::now() + timeout.min(TIMEOUT_MAX));
-    let taken = app.admin().take_cut(request, deadline).await;
-    let taken = taken.map_err(|error| request_rejection(error, Some(&view)))?;
-    Ok(Json(taken.map_or_else(Cut::default, |cut| {
-        Cut::new(cut.id.to_string(), u64::try_from(cut.hold.as_millis()).unwrap_or(u64::MAX))
-    })))
+    let wanted = WantedCut { kind, is_budgeted: has_budget && !is_admin };
+    let outcome = app.admin().take_cut(wanted, deadline).await;
+
+    match outcome.map_err(|error| request_rejection(error, Some(&view)))? {
+        CutOutcome::Taken(taken) => {
+            let hold_ms = u64::try_from(taken.hold.as_millis()).unwrap_or(u64::MAX);
+            let mut cut = Cut::new(taken.id.to_string(), hold_ms);
+            cut.fallback = fallback.or(taken.fallback).map(|reason| reason.to_string());
+            Ok(Json(cut))
+        }
+        CutOutcome::NotNeeded => Ok(Json(Cut::default())),
+        CutOutcome::OverBudget => {
+            Err(reject(ProblemCode::RateLimited, Fallback::OverBudget.to_string()))
+        }
+    }
+}
+
+fn wanted_kind(request: CutRequest) -> WantedKind {
+    match request {
+        CutRequest { instant: true, or_atomic: true, .. } => WantedKind::InstantOrAtomic,
+        CutRequest { instant: true, .. } => WantedKind::Instant,
+        CutRequest { if_needed: true, .. } => WantedKind::AtomicIfNeeded,
+        CutRequest { .. } => WantedKind::Atomic,
+    }
 }
 
 /// Keep a cut for another ten minutes, on the nodes that still have it.

@@ -34,7 +34,7 @@ pub fn required_permission(method: &Method, path: &str) -> Option<Permission<'st
         kvapi::du::DU_PATH => Some(Permission::AnyToken),
         // The contents include all keys and values, so the `view` scope is not enough.
         CONTENTS_PATH if is_read => Some(Permission::Read(b"")),
-        // A backup needs no more than its reads do. The handler checks for an instant cut.
+        // A backup needs no more than its reads do. The handler limits its cuts.
         CHANGES_PATH | CUTS_PATH | RENEW_CUT_PATH | RELEASE_CUT_PATH => Some(Permission::Read(b"")),
         // Any rejected request tells as much.
         kvapi::closure::CLOSURE_PATH if is_read => Some(Permission::AnyToken),

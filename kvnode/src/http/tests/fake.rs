@@ -12,7 +12,6 @@ use kvadmin::hot_keys::HottestKeys;
 use kvadmin::test_cluster::{first_view, name, reports as reports_of};
 use kvadmin::view::View;
 use kvapi::admin::{NodeInfo, NodeStage};
-use kvapi::cuts::CutRequest;
 use kvapi::scan::ScanOrder;
 use kvcore::cluster::{self, ClusterCommand, ClusterOutcome, ClusterState};
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError};
@@ -36,7 +35,7 @@ use crate::observability::hot_keys::HotKeys;
 use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
 use crate::router::contents::{Contents, ContentsRequest, WantedChanges};
-use crate::router::cuts::TakenCut;
+use crate::router::cuts::{CutOutcome, TakenCut, WantedCut, WantedKind};
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
@@ -558,11 +557,14 @@ impl AdminService for FakeNode {
 
     fn take_cut(
         &self,
-        request: CutRequest,
+        wanted: WantedCut,
         _: Instant,
-    ) -> BoxFuture<'_, Result<Option<TakenCut>, RequestError>> {
-        let cut = TakenCut { id: CutId(7), hold: Duration::from_millis(12) };
-        Box::pin(async move { Ok((request.instant || !request.if_needed).then_some(cut)) })
+    ) -> BoxFuture<'_, Result<CutOutcome, RequestError>> {
+        let cut = TakenCut { id: CutId(7), hold: Duration::from_millis(12), fallback: None };
+        let is_needed = wanted.kind != WantedKind::AtomicIfNeeded;
+        Box::pin(async move {
+            Ok(if is_needed { CutOutcome::Taken(cut) } else { CutOutcome::NotNeeded })
+        })
     }
 
     fn retain_cut(&self, _: CutId, _: CutRetention) -> BoxFuture<'_, ()> {

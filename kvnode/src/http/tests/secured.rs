@@ -210,7 +210,7 @@ async fn each_endpoint_accepts_exactly_the_tokens_with_its_scope() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_that_reads_all_keys_may_take_a_cut_but_not_an_instant_cut() {
+async fn a_token_that_reads_all_keys_may_take_any_cut() {
     let secured = Secured::start().await;
     secured.change_tokens(|tokens| {
         let keys = tokens.by_id.values_mut().find(|token| token.name == "keys").unwrap();
@@ -219,7 +219,7 @@ async fn a_token_that_reads_all_keys_may_take_a_cut_but_not_an_instant_cut() {
     let cut = r#"{"id":"0000000000000007"}"#;
     for (request, body, allowed) in [
         ("POST /v1/admin/cuts", "{}", &["keys", "admin"][..]),
-        ("POST /v1/admin/cuts", r#"{"instant":true}"#, &["admin"][..]),
+        ("POST /v1/admin/cuts", r#"{"instant":true}"#, &["keys", "admin"][..]),
         ("POST /v1/admin/last-backup", r#"{"began_ms":7}"#, &["keys", "admin"][..]),
         ("GET /v1/admin/access", "", &["keys", "admin"][..]),
         ("POST /v1/admin/access", "{}", &["admin"][..]),

@@ -1,5 +1,5 @@
 //! The cases `hold` and `hold-many-partitions`: how long a backup's cut holds writes, on an idle
-//! cluster and under transactions. Default and instant cuts take turns.
+//! cluster and under transactions. Atomic and instant cuts take turns.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::http;
 /// Longer than a node tries to take a cut, so that the node's own error arrives first.
 const CUT_TIMEOUT: Duration = Duration::from_secs(70);
 /// The kinds of cuts, and whether they are instant.
-const KINDS: [(&str, bool); 2] = [("default", false), ("instant", true)];
+const KINDS: [(&str, bool); 2] = [("atomic", false), ("instant", true)];
 /// Target.
 const HOLD_MS_MAX: f64 = 500.0;
 
@@ -48,9 +48,9 @@ fn measure(run: &mut Run, partitions: &str, hold_ms_max: Option<f64>) -> Result<
     record(run, "under transactions", &loaded, hold_ms_max);
     run.record("transactions meanwhile", format!("{:.0} per second", report.per_second));
     record_errors(run, "transactions meanwhile", [&report]);
-    // A node retries a failed cut, and `hold_ms` covers only its last attempt.
+    // A node retries a failed cut, and `hold_ms` covers all attempts.
     let failed = metric_sum(&cluster, "ringkv_backup_cuts_total{outcome=\"failed\"");
-    run.record("failed attempts, which also held writes", failed.to_string());
+    run.record("failed attempts", failed.to_string());
     Ok(())
 }
 
