@@ -134,8 +134,7 @@ pub enum Command {
     /// Replicate a live cluster to another cluster, and optionally cut over.
     #[command(after_help = mirror::SPLIT_WARNING)]
     Mirror(mirror::Args),
-    /// Export keys and values to a JSON Lines file.
-    #[command(after_help = export::SPLIT_WARNING)]
+    /// Export a snapshot of keys and values to a JSON Lines file.
     Export(export::Args),
     /// Import keys from a JSON or CSV file, an etcd or Consul export, or a running Redis.
     Import(import::Args),

@@ -16,6 +16,7 @@ mod listing;
 mod output;
 mod overview;
 mod past_time;
+mod private_file;
 mod progress;
 #[cfg(test)]
 mod reference;

@@ -8,7 +8,6 @@ use chrono::{DateTime, NaiveDate, NaiveTime};
 use kvapi::moment::utc_millis;
 
 use crate::input::parse_duration;
-use crate::output;
 
 const EXAMPLE: &str = "2026-01-31T22:00:00Z";
 /// Variants of ISO 8601, the start of a backup's name, and the outputs of `date` and `git log`.
@@ -47,13 +46,13 @@ impl PastTime {
         }
     }
 
-    /// Parses a time that selects data, and warns if it may mean something else.
-    pub fn parse_with_warning(text: &str) -> Result<Self, String> {
+    /// Parses a time that selects data. A guess at a missing unit could select the state after an accident.
+    pub fn parse_with_unit(text: &str) -> Result<Self, String> {
         let time = text.parse()?;
 
         let text = text.trim();
         if matches!(time, Self::AgeMs(_)) && is_number(text) {
-            output::note(&format!("warning: {text} has no unit, and is read as '{text}s ago'"));
+            return Err(format!("an age needs a unit, as in '{text}s ago' or '{text}m ago'"));
         }
         Ok(time)
     }

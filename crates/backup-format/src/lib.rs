@@ -24,6 +24,7 @@ mod page;
 mod position;
 pub mod retention;
 mod sort;
+mod temp_file;
 
 pub use chunk::{ChunkError, ChunkFile, ChunkId};
 pub use cut::{Cutter, RangeContent};

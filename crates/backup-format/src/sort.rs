@@ -178,7 +178,7 @@ impl Sorter {
         let mut unread = self.spilled_bytes()..self.spilled_bytes();
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(tempfile::tempfile_in(&self.directory)?),
+            none => none.insert(crate::temp_file::create(&self.directory)?),
         };
         let mut writer = BufWriter::with_capacity(1 << 20, file);
         for item in &self.items {

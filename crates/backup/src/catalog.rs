@@ -211,7 +211,9 @@ pub async fn resolve(
     if found.iter().any(|other| cluster_in(&other.name) != cluster_in(&newest.name)) {
         let message =
             format!("{target} contains backups of several clusters: specify a backup name");
-        return Err(Error::invalid(message).with_hint(format!("kvctl backup ls {target}")));
+        return Err(Error::invalid(message).with_hint(format!(
+            "`kvctl backup ls {target}` lists them; add `--at latest` for that cluster's later recovery points"
+        )));
     }
 
     // The cluster's clock may have been wrong.
@@ -232,6 +234,11 @@ pub fn stamp(manifest: &Manifest, file: &TargetFile) -> Stamp {
         written_ms: file.modified_ms,
         versions: manifest.partitions.iter().map(|partition| partition.version).collect(),
     }
+}
+
+/// Returns the evidence for a backup whose manifest cannot be read.
+pub fn stamp_of_file(file: &TargetFile) -> Stamp {
+    Stamp { began_ms: file.modified_ms, written_ms: file.modified_ms, versions: Vec::new() }
 }
 
 /// Returns whether the listing alone shows that both clocks put a backup before `stamp`.

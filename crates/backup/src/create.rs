@@ -94,8 +94,17 @@ pub enum Consistency {
     PerPartition,
     /// Each transaction is whole or absent. Takes a cut only if the cluster has run transactions.
     Atomic,
+    /// Like `Instant`, but like `Atomic` if an instant cut is not allowed, or fails.
+    PreferInstant,
     /// The backup is the cluster's state at one instant.
     Instant,
+}
+
+impl Consistency {
+    /// Returns the consistency that holds in any case.
+    pub(crate) fn guaranteed(self) -> Self {
+        if self == Self::PreferInstant { Self::Atomic } else { self }
+    }
 }
 
 /// Backs up a cluster.
@@ -166,6 +175,7 @@ pub async fn create<E: From<Error>>(
 
         match job {
             Some(Job { name, .. }) => {
+                let consistency = consistency.guaranteed();
                 Worker { pass, name, consistency, destination }.run(&mut cuts).await
             }
             None => destination

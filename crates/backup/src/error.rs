@@ -1,6 +1,6 @@
 //! The error type of this crate.
 
-use kvapi::{ClientError, ErrorKind};
+use kvapi::{ClientError, ErrorKind, ProblemCode};
 
 /// Why an operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -14,6 +14,8 @@ pub struct Error {
     pub(crate) target_fault: Option<TargetFault>,
     /// Whether the operation could continue if it were allowed to skip damaged files.
     pub(crate) is_skippable: bool,
+    /// Whether a cut could not be taken or kept, although the partitions may be readable without one.
+    pub(crate) is_cut_failure: bool,
 }
 
 /// A failure of a target that callers can work around.
@@ -30,6 +32,11 @@ impl Error {
     /// The class of the error.
     pub fn kind(&self) -> ErrorKind {
         self.kind
+    }
+
+    /// Returns whether the token is valid, but lacks a scope.
+    pub fn is_forbidden(&self) -> bool {
+        self.code() == Some(ProblemCode::Forbidden)
     }
 
     /// Returns the suggested next step. If a request failed, `request_hint` gives the caller's
@@ -57,6 +64,7 @@ impl Error {
             fallback_hint: None,
             target_fault: None,
             is_skippable: false,
+            is_cut_failure: false,
         }
     }
 
@@ -79,6 +87,11 @@ impl Error {
     /// Withdraws the advice to skip damaged files, for an operation that needs all records.
     pub(crate) fn unskippable(self) -> Self {
         Self { is_skippable: false, ..self }
+    }
+
+    /// Returns the code of the problem that a node has returned, if that is the cause.
+    pub(crate) fn code(&self) -> Option<ProblemCode> {
+        Some(self.cause.as_ref()?.problem()?.code)
     }
 
     pub(crate) fn with_hint(self, hint: impl Into<String>) -> Self {

@@ -4,6 +4,7 @@
 //! by. An archiver holds no lock in the target, and the cluster keeps nothing for it but a bounded number of events.
 
 mod bases;
+mod cuts;
 mod draft;
 mod full_reads;
 mod links;
@@ -21,8 +22,8 @@ use retry::Backoff;
 use tokio::time::sleep;
 
 use crate::access::Saver;
-use crate::create::cut::CutKeeper;
 use crate::{Consistency, Error, Observer, Source, Target};
+use cuts::PointCuts;
 use full_reads::FullReads;
 use links::LinkChecker;
 use session::{Session, Step};
@@ -37,8 +38,8 @@ pub struct FollowOptions {
     pub interval: Duration,
     /// Take a new base backup when the current one is this old.
     pub base_interval: Duration,
-    /// Make each point the cluster's state at one instant.
-    pub is_instant: bool,
+    /// With [`Consistency::PreferInstant`], points are instant as far as their holds are cheap.
+    pub consistency: Consistency,
     /// Return after the first complete point.
     pub is_once: bool,
 }
@@ -57,7 +58,7 @@ struct Archiver<'a> {
     target: &'a Target,
     options: FollowOptions,
     observer: &'a Arc<dyn Observer>,
-    cuts: CutKeeper,
+    cuts: PointCuts,
     full_reads: FullReads,
     links: LinkChecker,
     access: Saver,
@@ -73,9 +74,8 @@ pub async fn follow<T>(
     on_saved: impl Fn(&Saved),
     cancelled: impl Future<Output = T>,
 ) -> Result<Option<T>, Error> {
-    let consistency = if options.is_instant { Consistency::Instant } else { Consistency::Atomic };
-    let cuts = CutKeeper::new(&source, consistency, observer);
-    let full_reads = FullReads::new(options.interval, observer);
+    let cuts = PointCuts::new(&source, options, observer);
+    let full_reads = FullReads::new(options, observer);
     let mut archiver = Archiver {
         source,
         target,

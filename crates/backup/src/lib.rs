@@ -32,6 +32,7 @@ mod pins;
 mod ranges;
 
 mod create;
+mod export;
 mod filling;
 mod follow;
 mod list;
@@ -47,11 +48,14 @@ mod tests;
 
 pub use access::{AccessChoice, RestoredAccess};
 pub use catalog::{Backup, RecoveryPoint};
-pub use changes::{IncompletePoints, Period, PeriodState, PointRequest, newest_point_ms, periods};
+pub use changes::{
+    IncompletePoints, Newest, Period, PeriodState, PointRequest, newest_point_ms, periods,
+};
 pub use create::job::files::{UnfinishedJob, unfinished_jobs};
 pub use create::{Consistency, CreateOptions, Created, Finished, Job, create};
 pub use decisions::resume::{RestoreRequest, UnfinishedRestore};
 pub use error::Error;
+pub use export::{Export, Exported};
 pub use follow::{FollowOptions, Saved, follow};
 pub use health::{Health, State, Verdict};
 pub use list::{Entry, list};

@@ -1,5 +1,6 @@
 //! Reads partitions from a cluster, each from any node that can serve it.
 
+mod by_key;
 mod changes;
 mod digests;
 mod failures;
@@ -51,6 +52,8 @@ pub struct Source {
     pub(crate) client: Client,
     pub(crate) options: ReadOptions,
     read_at: ReadAt,
+    /// Nodes may omit the keys without this prefix.
+    prefix: Bytes,
     /// Whether reads of changes only check their cursors.
     is_status_only: bool,
     /// The partitions without a majority, set when the first read times out. Later reads of these
@@ -186,6 +189,7 @@ impl Source {
             client,
             options,
             read_at: ReadAt::Now,
+            prefix: Bytes::new(),
             is_status_only: false,
             without_majority: Arc::default(),
             unreachable: Arc::default(),
@@ -267,7 +271,10 @@ impl Source {
         address: &Arc<str>,
         params: &ContentsParams,
     ) -> Result<Contents, ClientError> {
-        let opened = self.client.contents_at(address, params, self.read_at.cut()).await;
+        let opened = self
+            .client
+            .contents_with_prefix(address, params, self.read_at.cut(), &self.prefix)
+            .await;
         if let Err(ClientError::Unreachable { .. }) = opened {
             self.unreachable().insert(Arc::clone(address), Instant::now());
         }

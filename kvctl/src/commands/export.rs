@@ -1,34 +1,32 @@
 //! `kvctl export`: writes keys and values to a JSON Lines file.
 
-use std::ffi::OsString;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufRead, BufReader, BufWriter, Write};
-use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+mod output_file;
+mod sink;
 
-use backup_format::Content;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+
+use backup::{Export, Exported, ReadOptions, Source};
+use backup_format::{Content, Item};
 use bytes::Bytes;
 use kvapi::batch::decode_base64;
-use kvapi::claim::is_marker;
 use kvapi::scan::ScanOrder;
-use kvapi::{ListedKey, ScanOptions, paths};
-use placement::{PartitionBits, key_hash};
+use kvapi::{Client, ErrorKind, ListedKey, ScanOptions, paths};
+use placement::key_tag;
 use serde::{Deserialize, Serialize};
 
+use self::output_file::OutputFile;
+use self::sink::Sink;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::unless_interrupted;
+use crate::libraries::Stderr;
 use crate::listing::Listing;
 use crate::output;
-use crate::progress::Progress;
 
-/// Number of keys between fsyncs, which bounds the work that a resumed export repeats.
-const SYNC_EVERY: u64 = 100_000;
-
-/// Shown in the help, and when an export starts.
-pub const SPLIT_WARNING: &str = "An export is not a snapshot: if transactions run meanwhile, it \
-    can have only a part of a transaction. `kvctl backup create` keeps transactions whole.";
+const NO_SNAPSHOT: &str =
+    "pass --no-snapshot to read the keys at different times, which can split transactions";
 
 /// Arguments of `export`.
 #[derive(Debug, clap::Args)]
@@ -39,7 +37,10 @@ pub struct Args {
     /// Export only keys with this prefix.
     #[arg(default_value = "")]
     prefix: OsString,
-    /// Skip and report unavailable partitions. A partial export cannot be resumed.
+    /// Read the keys at different times, which can split transactions; needs read access only to the prefix.
+    #[arg(long)]
+    no_snapshot: bool,
+    /// Skip and report unavailable partitions; implies --no-snapshot. A partial export cannot be resumed.
     #[arg(long)]
     partial: bool,
 }
@@ -112,180 +113,145 @@ fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
-    let prefix: Bytes = args.prefix.into_vec().into();
-    if args.file.as_os_str() == "-" {
-        return to_stdout(globals, prefix, args.partial).await;
+    let prefix: Bytes = args.prefix.clone().into_vec().into();
+    let is_stdout = args.file.as_os_str() == "-";
+    if !is_stdout {
+        OutputFile::check_name(&args.file)?;
     }
 
-    let path = &args.file;
-    if path.exists() {
-        let message = format!("{} already exists", path.display());
-        return Err(
-            Failure::usage(message).with_hint("specify another file, or delete the existing file")
-        );
-    }
-
-    if path.extension().is_some_and(|it| it == "gz" || it == "zst" || it == "zip") {
-        output::note("warning: exports are not compressed; use `kvctl export - | gzip` for that");
-    }
-
-    let ring = globals.client().ring().await?.snapshot;
-    // An export that has skipped partitions must not be continued as a complete one.
-    let kind = format!("{}{}", ring.checksum(), if args.partial { " partial" } else { "" });
-    let partial = partial_path(path, &kind, &prefix);
-    let failed = |error: io::Error| {
-        Failure::new(Exit::CheckFailed, format!("cannot write {}: {error}", partial.display()))
-            .with_hint("run the same command again to resume")
-    };
-
-    let file =
-        OpenOptions::new().create(true).append(true).mode(0o600).open(&partial).map_err(failed)?;
-    if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
-        let message = format!("another export is writing to {}", path.display());
-        return Err(Failure::new(Exit::Conflict, message));
-    }
-
-    if args.partial {
-        // Start over, because it is unknown which partitions the last attempt skipped.
-        file.set_len(0).map_err(failed)?;
-    }
-
-    let after = last_key(&partial).map_err(failed)?;
-    if after.is_some() {
-        output::note("resuming after the last exported key");
-    }
-
-    let mut file = BufWriter::with_capacity(1 << 20, file);
-    let write = |line: &str, number: u64| -> io::Result<()> {
-        writeln!(file, "{line}")?;
-        if number.is_multiple_of(SYNC_EVERY) {
-            file.flush()?;
-            file.get_ref().sync_data()?;
+    let client = globals.client().bypassing_closure().pin().await?;
+    let mut sink = match is_stdout {
+        true => Sink::stdout()?,
+        false => {
+            let ring = client.ring().await?.snapshot;
+            let file =
+                OutputFile::open(&args.file, &ring.checksum().to_string(), &prefix, args.partial)?;
+            Sink::file(file, ring.partition_bits())
         }
-        Ok(())
     };
-    let listing = list(globals, prefix, after, args.partial).await?;
-    let lines = each_line(listing, write, Some(ring.partition_bits()));
-    let on_interrupt = || {
-        Failure::interrupted("the export is incomplete")
-            .with_hint("run the same command again to resume")
+
+    let mut export = None;
+    let copy = async {
+        if args.no_snapshot || args.partial {
+            scan(&client, &prefix, args.partial, &mut sink).await?;
+        } else if !read_single_page(&client, &prefix, &mut sink).await? {
+            let export = export.insert(open_cut(&client, &mut sink).await?);
+            read_cut(export, &prefix, &mut sink).await?;
+        }
+        sink.finish().await
     };
-    let count = unless_interrupted(lines, on_interrupt).await?.map_err(failed)?;
+    let on_interrupt = || match Failure::interrupted("the export is incomplete") {
+        failure if is_stdout => failure,
+        failure => failure.with_hint("run the same command again within ten minutes to resume"),
+    };
+    let copied = unless_interrupted(Box::pin(copy), on_interrupt).await;
 
-    // The file stays open, and so locked, until it has its final name.
-    let file = file.into_inner().map_err(io::IntoInnerError::into_error).map_err(failed)?;
-    file.sync_all().map_err(failed)?;
-    fs::rename(&partial, path).map_err(failed)?;
-    drop(file);
+    let is_resumable = sink.close();
+    if let Some(export) = export.filter(|_| !is_resumable) {
+        export.release().await;
+    }
+    copied
+}
 
-    output::note(&format!("{} exported to {}", output::count(count, "key"), path.display()));
+/// Reads the keys without a snapshot.
+async fn scan(
+    client: &Client,
+    prefix: &Bytes,
+    is_partial: bool,
+    sink: &mut Sink,
+) -> Result<(), Failure> {
+    sink.set_cut(None)?;
+
+    let options = ScanOptions { after: sink.resumed_after(), ..scan_options(prefix) };
+    let mut keys = Listing::begin(client.clone(), options.into(), is_partial).await;
+    while let Some(found) = keys.next().await? {
+        sink.add(&found.key.clone(), &found.into()).await?;
+    }
+    keys.warn_of_missing();
     Ok(())
 }
 
-async fn to_stdout(globals: &Globals, prefix: Bytes, is_partial: bool) -> Result<(), Failure> {
-    let mut stdout = BufWriter::new(io::stdout().lock());
-    let write = |line: &str, _| writeln!(stdout, "{line}");
-
-    let listing = list(globals, prefix, None, is_partial).await?;
-    let written = each_line(listing, write, None).await?;
-    written.map_err(|error| Failure::of_stdout(&error))?;
-
-    stdout.flush().map_err(|error| Failure::of_stdout(&error))
-}
-
-async fn list(
-    globals: &Globals,
-    prefix: Bytes,
-    after: Option<Bytes>,
-    partial: bool,
-) -> Result<Listing, Failure> {
-    // Partition order is cheaper than key order, and can also resume after a key.
-    let options =
-        ScanOptions { prefix, after, order: ScanOrder::Partition, ..ScanOptions::default() };
-    let client = globals.client().bypassing_closure().pin().await?;
-    output::note(SPLIT_WARNING);
-    Ok(Listing::begin(client, options.into(), partial).await)
-}
-
-/// Calls `write` with each key's line and its number, and shows progress if `partitions` is given.
-/// The outer error comes from the cluster, the inner error from `write`.
-async fn each_line(
-    mut keys: Listing,
-    mut write: impl FnMut(&str, u64) -> io::Result<()>,
-    partitions: Option<PartitionBits>,
-) -> Result<io::Result<u64>, Failure> {
-    let progress =
-        partitions.map(|bits| (bits, Progress::new(bits.count(), "partitions exported")));
-    let mut count = 0;
-    while let Some(found) = keys.next().await? {
-        if is_marker(&found.key) {
-            output::note(
-                "warning: a restore or mirror is still filling this cluster, so keys may be missing",
-            );
-            continue;
-        }
-        if let Some((bits, progress)) = &progress {
-            progress.set(bits.partition_of(key_hash(&found.key)).get());
-        }
-        let line = serde_json::to_string(&Line::from(found)).expect("it has only text");
-        count += 1;
-        if let Err(error) = write(&line, count) {
-            return Ok(Err(error));
-        }
+/// Reads the keys of a tag if they fit in one page, which is a snapshot that holds no writes and needs no
+/// access to other keys. Returns whether they fit.
+async fn read_single_page(
+    client: &Client,
+    prefix: &Bytes,
+    sink: &mut Sink,
+) -> Result<bool, Failure> {
+    if key_tag(prefix).is_none() || sink.resumed_after().is_some() {
+        return Ok(false);
     }
-    keys.warn_of_missing();
-    Ok(Ok(count))
+    let (keys, None) = client.scan_page(&scan_options(prefix)).await? else { return Ok(false) };
+
+    sink.set_cut(None)?;
+    for found in keys {
+        sink.add(&found.key.clone(), &found.into()).await?;
+    }
+    Ok(true)
 }
 
-/// Returns the last key of an interrupted export, and truncates whatever follows it, such as an
-/// incomplete line.
-fn last_key(path: &Path) -> io::Result<Option<Bytes>> {
-    let file = match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        file => file?,
+/// Partition order is cheaper than key order, and is also the order in which a cut is read.
+fn scan_options(prefix: &Bytes) -> ScanOptions {
+    ScanOptions { prefix: prefix.clone(), order: ScanOrder::Partition, ..ScanOptions::default() }
+}
+
+/// Takes a cut, or continues with the cut of the interrupted export.
+async fn open_cut(client: &Client, sink: &mut Sink) -> Result<Export, Failure> {
+    let options = ReadOptions { timeout: client.deadline(), bytes_per_second: None, stale: false };
+    let source = Source::new(client.clone(), options, Stderr::shared());
+
+    if sink.resumed_after().is_some() {
+        let cut = sink.cut().ok_or_else(|| cut_lost("the interrupted export has no cut", sink))?;
+        return Ok(Export::resume(source, &cut, &Stderr::shared()).await?);
+    }
+    Export::begin(source, &Stderr::shared()).await.map_err(explain)
+}
+
+async fn read_cut(export: &Export, prefix: &Bytes, sink: &mut Sink) -> Result<(), Failure> {
+    let after = sink.resumed_after();
+    if after.is_none() {
+        sink.set_cut(export.cut())?;
+    }
+
+    let add = async |records: Vec<Item>| {
+        for record in &records {
+            let Some(content) = record.content() else { continue };
+            sink.add(record.key(), &Line::new(record.key(), content)).await?;
+        }
+        Ok::<_, Failure>(())
     };
-    let mut lines = BufReader::with_capacity(1 << 20, file);
-    let mut whole = 0;
-    let mut last = None;
-    let mut line = Vec::new();
-    while lines.read_until(b'\n', &mut line)? > 0 {
-        let parsed = serde_json::from_slice::<Line>(&line).ok().and_then(|it| it.key_bytes());
-        let Some(key) = parsed.filter(|_| line.ends_with(b"\n")) else { break };
-        whole += line.len() as u64;
-        last = Some(key);
-        line.clear();
+    match export.read(prefix, after.as_ref(), add).await {
+        Ok(Exported::All) => Ok(()),
+        Ok(Exported::CutLost(reason)) => Err(cut_lost(&reason, sink)),
+        Err(failure) if failure.exit == Exit::Unreachable => Err(with_outage_hint(failure)),
+        Err(failure) => Err(failure),
     }
-
-    OpenOptions::new().write(true).open(path)?.set_len(whole)?;
-    Ok(last)
 }
 
-/// Returns the path that an export writes to until it is complete. The path depends on the ring and
-/// the prefix, so only an identical export resumes it.
-fn partial_path(path: &Path, ring: &str, prefix: &[u8]) -> PathBuf {
-    let what = key_hash(format!("{ring} {}", paths::encode_key64(prefix)).as_bytes());
-    path.with_added_extension(format!("{what:016x}.partial"))
+/// Replaces the advice for backups.
+fn explain(error: backup::Error) -> Failure {
+    if error.is_forbidden() {
+        let message = "a snapshot needs a token that can read all keys, unless the prefix has a tag and \
+            at most 1,000 keys and 4 MiB";
+        return Failure::new(Exit::Auth, message).with_hint(NO_SNAPSHOT);
+    }
+    match error.kind() == ErrorKind::Unavailable {
+        true => with_outage_hint(error.into()),
+        false => error.into(),
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn with_outage_hint(failure: Failure) -> Failure {
+    failure.with_hint(format!(
+        "check `kvctl status`, or {NO_SNAPSHOT}; --partial also skips unavailable partitions"
+    ))
+}
 
-    #[test]
-    fn an_export_does_not_resume_with_another_prefix_or_cluster() {
-        let partial = |ring, prefix: &str| partial_path("export".as_ref(), ring, prefix.as_bytes());
-        assert_ne!(partial("a", "{t}/1"), partial("a", "{t}/"));
-        assert_ne!(partial("a", ""), partial("b", ""));
-    }
-
-    #[test]
-    fn an_export_resumes_after_its_last_complete_line() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("export");
-        assert_eq!(last_key(&path).unwrap(), None);
-        let whole = "{\"key\":\"a\",\"value\":\"1\"}\n{\"key_b64\":\"_w\",\"value\":\"2\"}\n";
-        fs::write(&path, format!("{whole}{{\"key\":\"c\",\"val")).unwrap();
-        assert_eq!(last_key(&path).unwrap(), Some(Bytes::from_static(b"\xff")));
-        assert_eq!(fs::read_to_string(&path).unwrap(), whole);
-    }
+fn cut_lost(reason: &str, sink: &Sink) -> Failure {
+    let start_over = match sink.unfinished_path() {
+        Some(path) => format!("delete {} to start over", output::shell_word(path)),
+        None => "run the command again".to_owned(),
+    };
+    Failure::new(Exit::Conflict, format!("the export cannot continue as a snapshot: {reason}"))
+        .with_hint(format!("{start_over}, or {NO_SNAPSHOT}"))
 }

@@ -31,7 +31,7 @@ pub struct Args {
     target: PathBuf,
     #[command(flatten)]
     encryption: KeyFile,
-    /// Name of the backup [default: the newest backup].
+    /// Name of the backup [default: the newest complete backup or recovery point].
     name: Option<String>,
     #[command(flatten)]
     point: PointArgs,
@@ -52,8 +52,7 @@ pub struct Args {
 #[derive(Debug, Serialize)]
 struct RestoreSummary<'a> {
     backup: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    at: Option<UsedTime>,
+    at: UsedTime,
     records: u64,
     bytes: u64,
     digest: String,
@@ -71,15 +70,32 @@ struct RestoreSummary<'a> {
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let interrupted = Failure::interrupted("the restore is incomplete")
         .with_hint("run the same command again to resume");
-    args.workers.part.map_or(Ok(()), |_| args.point.require_absolute())?;
     let target = args.encryption.open(&args.target).await?;
     let globals = &Globals { timeout: globals.timeout.max(TIMEOUT_MIN), ..globals.clone() };
 
     with_reader(&target, interrupted, async |reader| {
-        let backup = open(globals, &args, reader).await?;
-        restore(globals, &args, &backup).await
+        loop {
+            let backup = open(globals, &args, reader).await?;
+            match restore(globals, &args, &backup).await {
+                Err(failure) if is_preempted(globals, &args, &backup, &failure).await => {
+                    output::note(
+                        "another worker has begun the restore with other data, so that is used",
+                    );
+                }
+                restored => return restored,
+            }
+        }
     })
     .await
+}
+
+/// Returns whether the same command has written the marker first, after selecting other data.
+async fn is_preempted(globals: &Globals, args: &Args, backup: &Backup, failure: &Failure) -> bool {
+    if failure.exit != Exit::Conflict {
+        return false;
+    }
+    let unfinished = backup::unfinished_restore(&globals.client()).await.ok().flatten();
+    unfinished.is_some_and(|it| it.label != backup.label() && it.request == Some(args.request()))
 }
 
 impl Args {
@@ -104,7 +120,10 @@ async fn open(globals: &Globals, args: &Args, reader: &Reader) -> Result<Backup,
     let Some(unfinished) = backup::unfinished_restore(&client).await? else {
         return args
             .point
-            .open(reader, Origin { name: args.name.as_deref(), now_ms, ..Origin::default() })
+            .open_or_newest(
+                reader,
+                Origin { name: args.name.as_deref(), now_ms, ..Origin::default() },
+            )
             .await;
     };
 
@@ -114,7 +133,7 @@ async fn open(globals: &Globals, args: &Args, reader: &Reader) -> Result<Backup,
         unfinished.effective_request(&args.request());
     let at = at.map(|time| time.parse()).transpose().map_err(Failure::usage)?;
     let origin = Origin { name: name.as_deref(), now_ms, ..Origin::default() };
-    let backup = PointArgs { at, allow_incomplete }.open(reader, origin).await?;
+    let backup = PointArgs { at, allow_incomplete }.open_or_newest(reader, origin).await?;
 
     if backup.label() != unfinished.label {
         let message = format!(
@@ -212,7 +231,7 @@ async fn restore(globals: &Globals, args: &Args, backup: &Backup) -> Result<(), 
         };
     let summary = RestoreSummary {
         backup: name,
-        at: args.point.at.map(|_| UsedTime::of(backup)),
+        at: UsedTime::of(backup),
         records: content.records,
         bytes: content.bytes,
         digest: content.sum.to_string(),
@@ -232,7 +251,7 @@ async fn restore(globals: &Globals, args: &Args, backup: &Backup) -> Result<(), 
         Format::Table => output::text(
             &[
                 entry("restored", name),
-                summary.at.map(|it| entry("time", &it.time)).unwrap_or_default(),
+                entry("time", &summary.at.time),
                 entry("records", &format!("{}, {}", summary.records, bytes(summary.bytes))),
                 entry("compared", compared),
                 summary.access.as_ref().map(AccessSummary::describe).unwrap_or_default(),

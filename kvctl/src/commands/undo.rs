@@ -37,6 +37,7 @@ const NOTHING_CHANGED: &str = "no key was changed";
 
 /// Arguments of `undo`.
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("allow_incomplete", |it| it.requires("at")))]
 pub struct Args {
     /// Backup location: a directory or `s3://BUCKET/PREFIX`.
     #[arg(required_unless_present_any = ["apply", "revert"])]
@@ -49,7 +50,7 @@ pub struct Args {
     point: PointArgs,
     /// With --at: revert the keys that changed between the two times and not since, whoever changed them.
     #[arg(long, value_name = "TIME", requires = "at", conflicts_with_all = ["skip_damaged", "allow_incomplete"])]
-    #[arg(value_parser = PastTime::parse_with_warning)]
+    #[arg(value_parser = PastTime::parse_with_unit)]
     until: Option<PastTime>,
     #[command(flatten)]
     selection: KeyArgs,
@@ -62,7 +63,7 @@ pub struct Args {
     /// Also revive the keys that have expired since the backup, with this time to live.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
-    /// Allow --overwrite, --delete-new and --until with a backup of another cluster.
+    /// Use a backup of another cluster, such as the cluster that this one was restored from.
     #[arg(long)]
     other_cluster: bool,
     /// New file for the changes and the values that they replace [default: undo-TIME-ID.jsonl].

@@ -103,7 +103,7 @@ impl Overlay {
             let bytes = std::mem::take(&mut spool.buffer);
             let file = match &mut self.file {
                 Some(file) => file,
-                none => none.insert(tempfile::tempfile_in(&self.directory)?),
+                none => none.insert(crate::temp_file::create(&self.directory)?),
             };
             file.write_all(&bytes)?;
             spool.extents.push((self.file_bytes, bytes.len()));

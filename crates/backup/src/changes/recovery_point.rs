@@ -8,11 +8,12 @@ use backup_format::layout::cluster_in;
 use kvapi::ErrorKind;
 use kvapi::moment::utc_millis;
 
+use super::newest::flaw_of;
 use crate::catalog::{self, Backup, RecoveryPoint};
 use crate::chain::{Chain, Listing};
 use crate::decisions::order::Stamp;
 use crate::decisions::point::{Candidate, Choice, candidate_spans, choose, last_usable};
-use crate::{Error, Reader, State};
+use crate::{Error, Reader};
 
 const BASE_HINT: &str =
     "the recovery point builds on that backup: name an older backup, or choose another time";
@@ -53,7 +54,7 @@ impl Reader {
             }
         }
 
-        let Some(name) = self.find_backup(&named, None, request).await? else {
+        let Some((name, _)) = self.find_backup(&named, None, request).await? else {
             let message = format!(
                 "{} has no backup or recovery point from that time or earlier",
                 self.target
@@ -181,7 +182,7 @@ impl Reader {
             is_exact || (self.is_continued(&listing, &file.point).await? && request.base.is_none());
 
         if !is_best
-            && let Some(name) =
+            && let Some((name, _)) =
                 self.find_backup(named, Some(stamp(&listing, &file)?), request).await?
         {
             return self.open(Some(&name), None).await;
@@ -208,12 +209,12 @@ impl Reader {
     }
 
     /// Returns the newest suitable backup of the same cluster as `named`, if it is newer than `newest`.
-    async fn find_backup(
+    pub(super) async fn find_backup(
         &self,
         named: &str,
         mut newest: Option<Stamp>,
         request: PointRequest<'_>,
-    ) -> Result<Option<String>, Error> {
+    ) -> Result<Option<(String, Stamp)>, Error> {
         let mut files = catalog::manifests(&self.target).await?;
         files.retain(|file| {
             request
@@ -245,10 +246,10 @@ impl Reader {
                 found = Some(file.name);
             }
         }
-        Ok(found)
+        Ok(found.zip(newest))
     }
 
-    async fn open_point(
+    pub(super) async fn open_point(
         &self,
         listing: Listing,
         file: ChangeFile,
@@ -281,7 +282,7 @@ impl Reader {
 }
 
 fn is_complete(manifest: &Manifest) -> bool {
-    State::if_intact(manifest) == State::Complete && !manifest.may_split_transactions
+    flaw_of(manifest).is_none()
 }
 
 /// Returns `None` unless the stored changes lead from a backup to a point.
@@ -303,7 +304,7 @@ async fn as_base(
     listing.locate(&backup.name, manifest, point, progress).await
 }
 
-fn stamp(listing: &Listing, file: &ChangeFile) -> Result<Stamp, Error> {
+pub(super) fn stamp(listing: &Listing, file: &ChangeFile) -> Result<Stamp, Error> {
     Ok(Stamp {
         began_ms: file.point.began_ms,
         written_ms: listing.written_ms(file.point.number),

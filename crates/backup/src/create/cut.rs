@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backup_format::CutKind;
-use kvapi::cuts::{CUT_IDLE_TIMEOUT, CutRequest};
+use kvapi::cuts::{CUT_IDLE_TIMEOUT, Cut, CutRequest};
 use kvapi::{Client, ClientError, ErrorKind, ProblemCode};
 use retry::Backoff;
 use tokio::task::JoinSet;
@@ -19,6 +19,8 @@ use crate::{Error, Observer};
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout of one request for a cut. A node works on it for at most a minute.
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// The time that is added for each partition, which may have to be woken.
+const TIMEOUT_PER_PARTITION: Duration = Duration::from_millis(4);
 
 /// Keeps the current cut of a backup. Call [`CutKeeper::release`] at the end; otherwise the nodes
 /// keep the cut for [`CUT_IDLE_TIMEOUT`].
@@ -34,6 +36,8 @@ pub(crate) struct CutKeeper {
     /// Whether an earlier pass has shown that the backup needs a cut.
     is_required: bool,
     current: Option<KeptCut>,
+    /// Why the last request for an instant cut has led to a weaker cut.
+    fallback: Option<String>,
 }
 
 #[derive(Debug)]
@@ -57,29 +61,97 @@ impl CutKeeper {
             hold: Duration::ZERO,
             is_required: false,
             current: None,
+            fallback: None,
         }
     }
 
-    /// Sets how long a cut is requested.
-    pub(crate) fn set_timeout(&mut self, timeout: Duration) {
-        self.timeout = timeout;
+    /// Requests a cut only for about as long as one attempt may take.
+    pub(crate) fn shorten_timeout(&mut self, partitions: usize) {
+        self.timeout = self.client.deadline() + TIMEOUT_PER_PARTITION * partitions as u32;
     }
 
-    /// Releases the current cut, and returns the state that the next pass reads. For an atomic
-    /// backup, only the first call may do without a cut.
+    /// Releases the current cut, and returns the state that the next pass reads. Only the first call
+    /// may do without a cut, unless the backup needs none at all.
     pub(crate) async fn take(&mut self) -> Result<(ReadAt, CutKind), Error> {
+        self.take_as(self.consistency).await
+    }
+
+    /// Like [`CutKeeper::take`], with another consistency than the keeper's own.
+    pub(crate) async fn take_as(
+        &mut self,
+        consistency: Consistency,
+    ) -> Result<(ReadAt, CutKind), Error> {
         self.release().await;
         let if_needed = !std::mem::replace(&mut self.is_required, true);
-        let (request, kind) = match self.consistency {
-            Consistency::PerPartition => return Ok((ReadAt::Now, CutKind::None)),
-            Consistency::Atomic => (CutRequest::new(false, if_needed), CutKind::Atomic),
-            Consistency::Instant => (CutRequest::new(true, false), CutKind::Instant),
-        };
-        match self.request(request).await? {
-            Some(id) => Ok((self.adopt(Some(&id)), kind)),
-            None if request.if_needed => Ok((self.adopt(None), CutKind::None)),
-            None => Err(Error::other("cannot take a cut: the response has no ID")),
+        match consistency {
+            Consistency::PerPartition => Ok((ReadAt::Now, CutKind::None)),
+            Consistency::Atomic => self.take_atomic(if_needed).await,
+            Consistency::PreferInstant => self.take_strongest(if_needed).await,
+            Consistency::Instant => {
+                let cut = self.request(CutRequest::new(true, false)).await?;
+                self.keep(&cut, CutKind::Instant)
+            }
         }
+    }
+
+    async fn take_atomic(&mut self, if_needed: bool) -> Result<(ReadAt, CutKind), Error> {
+        let cut = self.request(CutRequest::new(false, if_needed)).await?;
+        if cut.id.is_none() && if_needed {
+            return Ok((self.adopt(None), CutKind::None));
+        }
+        self.keep(&cut, CutKind::Atomic)
+    }
+
+    async fn take_strongest(&mut self, if_needed: bool) -> Result<(ReadAt, CutKind), Error> {
+        let error = match self.request_instant_or_atomic().await {
+            Ok(cut) => {
+                let kind = if cut.fallback.is_some() { CutKind::Atomic } else { CutKind::Instant };
+                self.report_fallback(cut.fallback.clone());
+                return self.keep(&cut, kind);
+            }
+            Err(error) => error,
+        };
+
+        let is_unsupported =
+            matches!(error.code(), Some(ProblemCode::NotImplemented | ProblemCode::NoSuchRoute));
+        if !if_needed || !(error.is_cut_failure || is_unsupported) {
+            return Err(error);
+        }
+
+        // A cluster without transactions is as well off without a cut as with an atomic one.
+        let taken = self.take_atomic(true).await?;
+        self.report_fallback(Some(error.message));
+        Ok(taken)
+    }
+
+    async fn request_instant_or_atomic(&self) -> Result<Cut, Error> {
+        match self.request(CutRequest::instant_or_atomic()).await {
+            Err(error) if error.code() == Some(ProblemCode::MalformedRequest) => {
+                let mut cut = self.request(CutRequest::new(false, false)).await?;
+                cut.fallback = Some("a node is older than 0.7.0".to_owned());
+                Ok(cut)
+            }
+            result => result,
+        }
+    }
+
+    /// Warns once for as long as the reason stays the same.
+    fn report_fallback(&mut self, reason: Option<String>) {
+        if let Some(reason) = reason.as_ref().filter(|_| reason != self.fallback) {
+            self.observer.note(&format!(
+                "warning: the cut is not instant, so it can have a later write without an earlier \
+                 one: {reason}"
+            ));
+        }
+        self.fallback = reason;
+    }
+
+    fn keep(&mut self, cut: &Cut, kind: CutKind) -> Result<(ReadAt, CutKind), Error> {
+        let id = cut.id.as_deref();
+        let id = id.ok_or_else(|| Error::other("cannot take a cut: the response has no ID"))?;
+
+        self.hold = Duration::from_millis(cut.hold_ms);
+        Ok((self.adopt(Some(id)), kind))
     }
 
     /// Makes the next call of [`CutKeeper::take`] take a cut.
@@ -94,7 +166,7 @@ impl CutKeeper {
         let id: Arc<str> = match (id, self.consistency) {
             (Some(id), _) => id.into(),
             (None, Consistency::PerPartition) => return ReadAt::Now,
-            (None, Consistency::Atomic | Consistency::Instant) => {
+            (None, Consistency::Atomic | Consistency::PreferInstant | Consistency::Instant) => {
                 return ReadAt::NowUnlessCutNeeded;
             }
         };
@@ -116,20 +188,19 @@ impl CutKeeper {
         self.current = None;
     }
 
-    /// Requests a cut until the timeout. Returns its ID, or `None` if no cut was taken.
-    async fn request(&mut self, request: CutRequest) -> Result<Option<String>, Error> {
+    /// Requests a cut until the timeout.
+    async fn request(&self, request: CutRequest) -> Result<Cut, Error> {
         let started = Instant::now();
         let mut backoff = Backoff::JOB;
         loop {
             let left = self.timeout.saturating_sub(started.elapsed());
             let timeout = left.min(REQUEST_TIMEOUT_MAX).max(self.client.deadline());
             let error = match self.client.with_deadline(timeout).take_cut(request).await {
-                Ok(cut) => {
-                    self.hold = Duration::from_millis(cut.hold_ms);
-                    return Ok(cut.id);
-                }
+                Ok(cut) => return Ok(cut),
                 // This is safe whatever the cause, because each read reports if it needs a cut.
-                Err(error) if request.if_needed && may_be_older_node(&error) => return Ok(None),
+                Err(error) if request.if_needed && may_be_older_node(&error) => {
+                    return Ok(Cut::default());
+                }
                 Err(error) => error,
             };
             let is_transient = code_of(&error) != Some(ProblemCode::DiskFull)
@@ -165,8 +236,14 @@ fn code_of(error: &ClientError) -> Option<ProblemCode> {
 fn cut_error(cause: ClientError, request: CutRequest, is_transient: bool) -> Error {
     let code = code_of(&cause);
     let message = format!("cannot take a cut: {cause}");
-    let error = Error { message, ..Error::from(cause) };
-    if is_transient {
+    let is_outage =
+        code == Some(ProblemCode::NoLeader) || matches!(cause, ClientError::Unreachable { .. });
+    let is_cut_failure = code == Some(ProblemCode::DiskFull) || (is_transient && !is_outage);
+    let error = Error { message, is_cut_failure, ..Error::from(cause) };
+
+    if code == Some(ProblemCode::RateLimited) {
+        error.with_hint("try again later, use an admin token, or omit --instant")
+    } else if is_transient {
         // A cut changes no data, so an unknown outcome is only a failure.
         Error { kind: ErrorKind::Unavailable, ..error }.with_hint(UNAVAILABLE_HINT)
     } else if code == Some(ProblemCode::DiskFull) {
@@ -174,8 +251,8 @@ fn cut_error(cause: ClientError, request: CutRequest, is_transient: bool) -> Err
             "free disk space on the nodes, or pass --per-partition, which needs none but can split \
              transactions",
         )
-    } else if code == Some(ProblemCode::Forbidden) && request.instant {
-        error.with_hint("--instant holds all writes for a moment, so it needs an admin token")
+    } else if code == Some(ProblemCode::Forbidden) && request.instant && !request.or_atomic {
+        error.with_hint("below feature level 19, --instant needs an admin token")
     } else {
         error
     }

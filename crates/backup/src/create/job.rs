@@ -48,6 +48,7 @@ pub(super) struct Worker<'a> {
     /// Describes this worker's own part.
     pub pass: Pass,
     pub name: Option<&'a str>,
+    /// What all workers must agree on. The worker that takes the cut may take a stronger one.
     pub consistency: Consistency,
     pub destination: &'a Arc<Destination>,
 }

@@ -47,7 +47,8 @@ impl<'a> Restarts<'a> {
             return Ok(());
         };
         let message = format!("{reason}, and the backup has started over {} times", self.count);
-        Err(Error::new(ErrorKind::Unavailable, message).with_hint(hint))
+        let error = Error::new(ErrorKind::Unavailable, message).with_hint(hint);
+        Err(Error { is_cut_failure: true, ..error })
     }
 
     /// Like [`Restarts::record`], but also waits until a new cut may be taken.

@@ -25,7 +25,9 @@ impl UnfinishedRestore {
     /// but still mean the restore that they have begun.
     pub fn effective_request(&self, request: &RestoreRequest) -> RestoreRequest {
         let is_repeated = self.request.as_ref() == Some(request);
-        if is_repeated { self.exact_request() } else { request.clone() }
+        // A command that selects nothing in particular has no reason to contradict an unknown request.
+        let is_open = self.request.is_none() && *request == RestoreRequest::default();
+        if is_repeated || is_open { self.exact_request() } else { request.clone() }
     }
 
     /// Returns a request that selects this restore's data at any time.

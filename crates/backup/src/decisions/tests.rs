@@ -196,6 +196,8 @@ proptest! {
 
         if first.as_ref() == Some(&second) {
             prop_assert_eq!(effective, RestoreRequest { name: Some("base".into()), at: Some("TIME".into()), ..second });
+        } else if first.is_none() && second == RestoreRequest::default() {
+            prop_assert_eq!(effective, unfinished.exact_request());
         } else {
             prop_assert_eq!(effective, second);
         }

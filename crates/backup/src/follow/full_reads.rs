@@ -16,6 +16,7 @@ use retry::Backoff;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
+use super::FollowOptions;
 use super::draft::RUN_BYTES_MAX;
 use crate::chain::Chain;
 use crate::source::{Fetched, TempSpace, temp_read_error};
@@ -27,7 +28,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(600);
 const BASE: CreateOptions<'_> = CreateOptions {
     is_full: false,
     is_partial: false,
-    consistency: Consistency::Atomic,
+    consistency: Consistency::PreferInstant,
     job: None,
     concurrency: None,
     lock_timeout: Duration::from_secs(3600),
@@ -45,8 +46,10 @@ pub(super) struct FullReads {
     observer: Arc<dyn Observer>,
     base: Slot<()>,
     images: Slot<Vec<Image>>,
-    /// Whether the last base has not led to a complete point.
-    has_base_failed: bool,
+    /// The consistency of a base, unless `has_cut_failed`.
+    consistency: Consistency,
+    /// Whether the last base has failed for lack of a cut.
+    has_cut_failed: bool,
 }
 
 /// Runs one task at a time.
@@ -66,12 +69,19 @@ struct Task<T> {
 type Cancelled = BoxFuture<'static, Error>;
 
 impl FullReads {
-    pub fn new(interval: Duration, observer: &Arc<dyn Observer>) -> Self {
+    pub fn new(options: FollowOptions, observer: &Arc<dyn Observer>) -> Self {
+        let FollowOptions { interval, consistency, .. } = options;
         Self {
             observer: Arc::clone(observer),
             base: Slot::new(interval),
             images: Slot::new(interval),
-            has_base_failed: false,
+            // A base must not fail for lack of an instant cut, even if the points insist on one.
+            consistency: if consistency == Consistency::Atomic {
+                consistency
+            } else {
+                BASE.consistency
+            },
+            has_cut_failed: false,
         }
     }
 
@@ -86,7 +96,7 @@ impl FullReads {
     /// Records that no base is needed.
     pub fn reset_base(&mut self) {
         self.base.backoff.reset();
-        self.has_base_failed = false;
+        self.has_cut_failed = false;
     }
 
     /// Records that no image is needed.
@@ -98,8 +108,7 @@ impl FullReads {
     pub fn start_base(&mut self, source: &Source, chain: &Chain) {
         // A cut may not last for a whole backup, and recovery points do not need it.
         let consistency =
-            if self.has_base_failed { Consistency::PerPartition } else { BASE.consistency };
-        self.has_base_failed = true;
+            if self.has_cut_failed { Consistency::PerPartition } else { self.consistency };
 
         let source = source.clone();
         let target = chain.target.clone();
@@ -129,7 +138,10 @@ impl FullReads {
     /// Waits for a base or for images, or forever if none are being read. Safe to cancel.
     pub async fn finished(&mut self) -> Result<Vec<Image>, Error> {
         tokio::select! {
-            base = self.base.finished() => base.map(|()| Vec::new()),
+            base = self.base.finished() => {
+                self.has_cut_failed = base.as_ref().is_err_and(|error| error.is_cut_failure);
+                base.map(|()| Vec::new())
+            }
             images = self.images.finished() => images,
         }
     }
@@ -142,7 +154,7 @@ impl FullReads {
     /// Stops the reads, and waits until a backup has released its lock and its cut.
     pub async fn cancel(&mut self) {
         tokio::join!(self.base.cancel(), self.images.cancel());
-        self.has_base_failed = false;
+        self.has_cut_failed = false;
     }
 }
 

@@ -1,24 +1,21 @@
 //! Reads the changes of the partitions into a draft: all of them for a point, and the hot ones between points.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use backup_format::CutKind;
 use backup_format::changes::Point;
 use kvapi::ErrorKind;
 
+use super::cuts::{CutAttempt, PointCuts};
 use super::draft::Draft;
 use super::schedule::LastRead;
 use crate::chain::Chain;
-use crate::create::cut::CutKeeper;
 use crate::source::{Failures, ReadAt};
 use crate::{Error, Observer, Source};
 
 /// Enough for a read that shows that a cut is needed, a cut that is lost, and a read that shows that its partition is back.
 const ATTEMPTS_MAX: usize = 4;
 const FAILED_CUTS_MAX: usize = 2;
-/// The interval is at least this many times as long as a cut holds writes.
-const CUT_FACTOR: u32 = 20;
-const CUT_TIMEOUT_PER_PARTITION: Duration = Duration::from_millis(4);
 
 pub(super) struct PartitionReader {
     source: Source,
@@ -27,14 +24,6 @@ pub(super) struct PartitionReader {
     last_reads: Vec<Option<LastRead>>,
     pub unavailable: Failures,
     pub needs_cut: bool,
-    /// How long the last cuts have held writes. A single slow cut does not stretch the interval.
-    holds: [Duration; 3],
-}
-
-enum CutAttempt {
-    Skipped,
-    Taken(ReadAt, CutKind),
-    Failed(Error),
 }
 
 impl PartitionReader {
@@ -45,7 +34,6 @@ impl PartitionReader {
             last_reads: vec![None; partitions],
             unavailable: Failures::new(),
             needs_cut,
-            holds: Default::default(),
         }
     }
 
@@ -63,11 +51,6 @@ impl PartitionReader {
         self.last_reads.fill(None);
     }
 
-    /// Returns the shortest interval at which cuts hardly disturb the clients.
-    pub fn interval_min(&self) -> Duration {
-        self.holds.into_iter().min().unwrap_or_default() * CUT_FACTOR
-    }
-
     pub async fn read_hot_partitions(&mut self, draft: &mut Draft) -> Result<(), Error> {
         let now = Instant::now();
         let is_hot = |partition: &u32| {
@@ -78,11 +61,11 @@ impl PartitionReader {
         self.read(draft, &hot_partitions, ReadAt::Now).await.map(drop)
     }
 
-    /// Reads all partitions, at a cut if that is needed and possible. Only the last attempt defines the point.
+    /// Reads all partitions, at a cut if that is wanted and possible. Only the last attempt defines the point.
     pub async fn read_point(
         &mut self,
         draft: &mut Draft,
-        cuts: &mut CutKeeper,
+        cuts: &mut PointCuts,
         observer: &dyn Observer,
     ) -> Result<Point, Error> {
         // A move may have changed the replicas. The old ring mostly works too.
@@ -95,8 +78,8 @@ impl PartitionReader {
 
         for _ in 0..ATTEMPTS_MAX {
             let began_ms = self.now_ms().await?;
-            let cut = if self.needs_cut && may_cut {
-                self.take_cut(cuts).await?
+            let cut = if may_cut {
+                cuts.take(self.needs_cut, self.partitions()).await?
             } else {
                 CutAttempt::Skipped
             };
@@ -130,23 +113,6 @@ impl PartitionReader {
         // The clock is rounded down.
         point.ended_ms += 1;
         Ok(point)
-    }
-
-    async fn take_cut(&mut self, cuts: &mut CutKeeper) -> Result<CutAttempt, Error> {
-        cuts.require();
-        // The other partitions must not wait long for one that has no leader.
-        cuts.set_timeout(
-            self.source.client.deadline() + CUT_TIMEOUT_PER_PARTITION * self.partitions() as u32,
-        );
-
-        match cuts.take().await {
-            Ok((at, kind)) => {
-                self.holds = [self.holds[1], self.holds[2], cuts.hold];
-                Ok(CutAttempt::Taken(at, kind))
-            }
-            Err(error) if error.kind == ErrorKind::Denied => Err(error),
-            Err(error) => Ok(CutAttempt::Failed(error)),
-        }
     }
 
     async fn read_at_cut(

@@ -16,7 +16,7 @@ use crate::changes::inspect::mark_points_without_parts;
 use crate::decisions::integrity::add_parts;
 use crate::target::Atomicity;
 use crate::tasks::run_blocking;
-use crate::{Error, Observer, Source};
+use crate::{Consistency, Error, Observer, Source};
 
 /// The change files are listed after this many points, to notice damage.
 const LISTING_POINTS: u64 = 20;
@@ -82,7 +82,7 @@ impl Session {
                 source.clone(),
                 chain.clone(),
                 partitions,
-                archiver.options.is_instant,
+                archiver.options.consistency == Consistency::Instant,
             ),
             last_work: Duration::ZERO,
             due: Instant::now(),
@@ -206,7 +206,7 @@ impl Session {
             }
         }
 
-        self.due = began + archiver.options.interval.max(self.reader.interval_min());
+        self.due = began + archiver.options.interval.max(archiver.cuts.interval_min());
         if point.is_complete() {
             self.after_complete_point(&point, archiver).await;
         } else {
@@ -285,7 +285,7 @@ impl Session {
     fn link(&mut self, point: &mut Point, began: Instant, archiver: &Archiver<'_>) -> u64 {
         let work = began.elapsed();
         point.interval_ms_min =
-            self.reader.interval_min().max(work.min(self.last_work)).as_millis() as u64;
+            archiver.cuts.interval_min().max(work.min(self.last_work)).as_millis() as u64;
         self.last_work = work;
 
         let last = self.last.as_ref().map(|last| &last.point);

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::fs::{self, DirBuilder, File, Metadata};
+use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown, lchown};
+use std::os::unix::fs::{
+    DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown, lchown,
+};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use backup_format::layout::{MANIFESTS, is_hex};
+use backup_format::layout::{CHANGES, CHUNKS, MANIFESTS, is_hex};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvapi::ErrorKind;
@@ -28,20 +30,19 @@ const RESERVE_BYTES: usize = 64 << 10;
 const RESERVE_FILL: u8 = 1;
 /// Deletions run in parallel, because each takes a round trip on NFS.
 const DELETES_PER_THREAD: usize = 64;
-const PRIVATE: u32 = 0o700;
+const DIRECTORY_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;
 
-/// A directory that stores backups. Cheap to clone.
+/// A directory that stores backups. Its new files and subdirectories are private. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Directory {
     root: Arc<PathBuf>,
-    /// The mode of new directories, before the umask.
-    mode: u32,
     /// The user to whom root gives its new files, so that a visit by root does not lock that user out.
     owner: Option<u32>,
 }
 
 impl Directory {
-    /// Opens an existing directory. New files are private if its backups are.
+    /// Opens an existing directory.
     pub fn open(root: &Path) -> Result<Self, Error> {
         let found = existing(fs::metadata(root))
             .map_err(|error| Error::other(format!("cannot open {}: {error}", root.display())))?;
@@ -52,19 +53,21 @@ impl Directory {
         let model = fs::metadata(root.join(MANIFESTS)).unwrap_or(found);
         Ok(Self {
             root: Arc::new(root.to_owned()),
-            mode: if model.mode() & 0o077 == 0 { PRIVATE } else { 0o777 },
             owner: Some(model.uid()).filter(|it| *it != 0 && rustix::process::geteuid().is_root()),
         })
     }
 
-    /// Opens a directory, or creates one that is private to its owner.
+    /// Opens a directory for new backups, or creates one that is private to its owner.
     pub fn open_or_create(root: &Path) -> Result<Self, Error> {
-        let created = root
-            .parent()
-            .map_or(Ok(()), fs::create_dir_all)
-            .and_then(|()| DirBuilder::new().recursive(true).mode(PRIVATE).create(root));
+        let created = DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(root);
         created
             .map_err(|error| Error::other(format!("cannot create {}: {error}", root.display())))?;
+
+        // New backups reuse the files there, which an earlier release or a copy may have left readable.
+        for name in [CHUNKS, CHANGES] {
+            // The directory may be missing or another user's, and the file system may not have modes.
+            let _ = make_private(&root.join(name));
+        }
         Self::open(root)
     }
 
@@ -124,11 +127,8 @@ impl Directory {
         let attempt = || {
             // Processes on different machines, or in different containers, can have the same ID.
             let temporary = unfinished.join(format!("{:032x}", rand::random::<u128>()));
-            let mut file = File::options()
-                .write(true)
-                .create_new(true)
-                .mode(self.mode & 0o666)
-                .open(&temporary)?;
+            let mut file =
+                File::options().write(true).create_new(true).mode(FILE_MODE).open(&temporary)?;
             // The file system may not have owners.
             let _ = self.owner.map(|owner| fchown(&file, Some(owner), None));
 
@@ -157,7 +157,7 @@ impl Directory {
             return Ok(());
         };
         self.create_directory(parent)?;
-        match DirBuilder::new().mode(self.mode).create(path) {
+        match DirBuilder::new().mode(DIRECTORY_MODE).create(path) {
             Ok(()) => drop(self.owner.map(|owner| lchown(path, Some(owner), None))),
             Err(_) if path.is_dir() => {}
             Err(error) => return Err(error),
@@ -255,6 +255,13 @@ impl Directory {
 impl fmt::Display for Directory {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.root.display(), formatter)
+    }
+}
+
+fn make_private(path: &Path) -> io::Result<()> {
+    match fs::metadata(path)?.mode() & 0o7777 {
+        mode if mode & 0o077 == 0 => Ok(()),
+        mode => fs::set_permissions(path, Permissions::from_mode(mode & !0o077)),
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, symlink};
+use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use kvcore::Level;
@@ -53,6 +53,8 @@ impl Shadow {
         let directory = tempfile::Builder::new()
             .prefix(SHADOW_PREFIX)
             .rand_bytes(SHADOW_RANDOM_BYTES)
+            // It gets copies of the WALs.
+            .permissions(fs::Permissions::from_mode(0o700))
             .tempdir()
             .map_err(|source| OpenError::Io {
                 what: "creating a directory in TMPDIR,",

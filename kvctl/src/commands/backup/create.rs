@@ -27,10 +27,12 @@ pub struct Args {
     full: bool,
     #[command(flatten)]
     reading: ReadArgs,
-    /// Hold all writes for a moment, and back up the cluster's state at that instant; requires an
-    /// admin token.
-    #[arg(long, conflicts_with_all = ["per_partition", "stale", "partial"])]
+    /// Fail instead of falling back to an atomic cut, if the default instant cut is not possible.
+    #[arg(long, conflicts_with_all = ["atomic", "per_partition", "stale", "partial"])]
     instant: bool,
+    /// Hold only transactions for the cut; the backup can have a later write without an earlier one.
+    #[arg(long, conflicts_with_all = ["per_partition", "stale", "partial"])]
+    atomic: bool,
     /// Read each partition at a different moment, without a cut; this can split transactions.
     #[arg(long)]
     per_partition: bool,
@@ -61,10 +63,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let is_stale = args.stale || args.partial;
     let source = args.reading.source(globals, is_stale);
 
-    let consistency = match (args.instant, args.per_partition || is_stale) {
-        (true, _) => Consistency::Instant,
-        (false, true) => Consistency::PerPartition,
-        (false, false) => Consistency::Atomic,
+    let consistency = match args.per_partition || is_stale {
+        true => Consistency::PerPartition,
+        false => consistency_of(args.instant, args.atomic),
     };
     let options = CreateOptions {
         is_full: args.full,
@@ -113,7 +114,16 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-fn describe_cut(cut: CutKind) -> &'static str {
+/// Returns the consistency for the flags `--instant` and `--atomic`.
+pub fn consistency_of(is_instant: bool, is_atomic: bool) -> Consistency {
+    match (is_instant, is_atomic) {
+        (true, _) => Consistency::Instant,
+        (false, true) => Consistency::Atomic,
+        (false, false) => Consistency::PreferInstant,
+    }
+}
+
+pub fn describe_cut(cut: CutKind) -> &'static str {
     match cut {
         CutKind::None => "none: each partition is a snapshot of its own",
         CutKind::Atomic => "atomic: each transaction is whole or absent",

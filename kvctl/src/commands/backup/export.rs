@@ -6,11 +6,12 @@ use backup::{Keys, Part, Selection};
 use backup_format::Item;
 use bytes::Bytes;
 
-use super::{KeyArgs, KeyFile, Origin, PointArgs, fail_if_lost, with_reader};
+use super::{KeyArgs, KeyFile, Origin, PointArgs, UsedTime, fail_if_lost, with_reader};
 use crate::commands::export::Line;
 use crate::exit::{Exit, Failure};
 use crate::libraries::Stderr;
 use crate::output::{self, count};
+use crate::private_file;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -18,7 +19,7 @@ pub struct Args {
     target: PathBuf,
     #[command(flatten)]
     encryption: KeyFile,
-    /// Name of the backup [default: the newest backup].
+    /// Name of the backup [default: the newest complete backup or recovery point].
     name: Option<String>,
     #[command(flatten)]
     point: PointArgs,
@@ -35,9 +36,17 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     let skip_damaged = args.selection.skip_damaged;
     args.part.map_or(Ok(()), |_| args.point.require_absolute())?;
     let target = args.encryption.open(&args.target).await?;
+    private_file::protect_stdout()?;
+
     with_reader(&target, Failure::interrupted("the export is incomplete"), async |reader| {
         let origin = Origin { name: args.name.as_deref(), ..Origin::default() };
-        let backup = &args.point.open(reader, origin).await?;
+        let backup = &args.point.open_or_newest(reader, origin).await?;
+        if args.part.is_some() && args.point.at.is_none() && backup.changes.is_some() {
+            let hint = format!("pass --at {} to all parts", UsedTime::of(backup).time);
+            return Err(
+                Failure::usage("each part could select another recovery point").with_hint(hint)
+            );
+        }
 
         let mut exported = 0;
         let print = async |records: Vec<Item>| {

@@ -4,9 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use backup::{FollowOptions, Saved};
+use backup_format::CutKind;
 use kvapi::moment::utc_millis;
 use serde_json::json;
 
+use super::create::consistency_of;
 use super::{KeyFile, ReadArgs};
 use crate::exit::Failure;
 use crate::globals::Globals;
@@ -31,9 +33,12 @@ pub struct Args {
     /// Take a new base backup if the newest backup is this old.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "7d", conflicts_with = "once")]
     base_interval: Duration,
-    /// Hold all writes for a moment, so that each point is the cluster's state at one instant; requires an admin token.
-    #[arg(long)]
+    /// Take an instant cut for every point, even if that holds writes for over 0.5% of the time.
+    #[arg(long, conflicts_with = "atomic")]
     instant: bool,
+    /// Hold only transactions for cuts; points and bases can have a later write without an earlier one.
+    #[arg(long)]
+    atomic: bool,
     /// Save one recovery point now, and exit.
     #[arg(long)]
     once: bool,
@@ -50,7 +55,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let options = FollowOptions {
         interval: args.interval,
         base_interval: args.base_interval,
-        is_instant: args.instant,
+        consistency: consistency_of(args.instant, args.atomic),
         is_once: args.once,
     };
 
@@ -76,7 +81,8 @@ fn line(Saved { point, records }: &Saved, format: Format) -> String {
     let time = utc_millis(point.ended_ms);
     let state = match point.stale_partitions.len() as u64 {
         0 if point.may_split_transactions => "; incomplete: may split transactions".to_owned(),
-        0 => String::new(),
+        0 if point.cut == CutKind::Instant => String::new(),
+        0 => format!("; cut: {}", point.cut.as_str()),
         stale => format!("; incomplete: {} may lack writes", count(stale, "partition")),
     };
     match format {

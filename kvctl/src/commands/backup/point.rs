@@ -1,9 +1,11 @@
 //! The flag `--at` of `restore`, `backup export` and `undo`.
 
-use backup::{Backup, IncompletePoints, PointRequest, Reader};
+use backup::{Backup, IncompletePoints, Newest, PointRequest, Reader};
+use backup_format::CutKind;
 use kvapi::moment::utc_millis;
 use serde::Serialize;
 
+use super::create::describe_cut;
 use super::warn_of_gaps;
 use crate::exit::Failure;
 use crate::output::{self, count, span, utc};
@@ -17,10 +19,10 @@ const EARLIER_MS_MAX: u64 = 120_000;
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct PointArgs {
     /// Use the last recovery point or backup up to this time: 2026-01-31T22:00:00Z, a Unix time, `10m ago` or `latest`.
-    #[arg(long, value_name = "TIME", value_parser = PastTime::parse_with_warning)]
+    #[arg(long, value_name = "TIME", value_parser = PastTime::parse_with_unit)]
     pub at: Option<PastTime>,
-    /// With --at: also use points that may lack writes or split transactions.
-    #[arg(long, requires = "at")]
+    /// Also use points and backups that may lack writes or split transactions.
+    #[arg(long)]
     pub allow_incomplete: bool,
 }
 
@@ -46,6 +48,39 @@ pub struct UsedTime {
 }
 
 impl PointArgs {
+    /// Like [`PointArgs::open`], but without a name or a time it opens the newest complete state.
+    pub async fn open_or_newest(
+        self,
+        reader: &Reader,
+        origin: Origin<'_>,
+    ) -> Result<Backup, Failure> {
+        if self.at.is_some() {
+            return self.open(reader, origin).await;
+        }
+
+        if origin.name.is_some() {
+            let backup = reader.open(origin.name, origin.cluster).await?;
+            describe(&backup);
+            warn_of_newer_points(&backup).await;
+            return Ok(backup);
+        }
+
+        if self.allow_incomplete {
+            return Self { at: Some(PastTime::Latest), ..self }.open(reader, origin).await;
+        }
+
+        let Newest { backup, skipped_points } = reader.open_newest().await?;
+        describe(&backup);
+        if skipped_points > 0 {
+            output::note(&format!(
+                "warning: skipped {} after that time, as incomplete or damaged; --allow-incomplete \
+                 uses the incomplete points",
+                count(skipped_points as u64, "recovery point")
+            ));
+        }
+        Ok(backup)
+    }
+
     /// Opens a backup or a recovery point, and says which time it has and what it may lack.
     pub async fn open(self, reader: &Reader, origin: Origin<'_>) -> Result<Backup, Failure> {
         let Some(at) = self.at else { return open_backup(reader, origin).await };
@@ -113,16 +148,20 @@ impl UsedTime {
 async fn open_backup(reader: &Reader, origin: Origin<'_>) -> Result<Backup, Failure> {
     let backup = reader.open(origin.name, origin.cluster).await?;
 
-    if origin.name.is_none()
-        && let Some(at_ms) = backup::newest_point_ms(&backup).await
-    {
+    if origin.name.is_none() {
+        warn_of_newer_points(&backup).await;
+    }
+    warn_of_gaps(&backup.name, &backup.manifest);
+    Ok(backup)
+}
+
+async fn warn_of_newer_points(backup: &Backup) {
+    if let Some(at_ms) = backup::newest_point_ms(backup).await {
         output::note(&format!(
             "warning: recovery points up to {} are newer than this backup; --at uses them",
             utc(at_ms)
         ));
     }
-    warn_of_gaps(&backup.name, &backup.manifest);
-    Ok(backup)
 }
 
 fn describe(backup: &Backup) {
@@ -147,5 +186,10 @@ fn describe(backup: &Backup) {
             ));
             warn_of_gaps(&backup.name, &backup.manifest);
         }
+    }
+
+    let cut = backup.changes.as_ref().map_or(backup.manifest.cut, |changes| changes.point.cut);
+    if cut != CutKind::Instant {
+        output::note(&format!("its cut is {}", describe_cut(cut)));
     }
 }

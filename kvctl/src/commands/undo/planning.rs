@@ -93,14 +93,10 @@ async fn compare(
 
 /// A restored cluster has a new ID, but so has a cluster at the wrong endpoints.
 pub fn check_origin(backup: &Backup, cluster: Option<&str>, args: &Args) -> Result<(), Failure> {
-    let message = format!("{} is a backup of another cluster", backup.name);
     if args.other_cluster || cluster.is_none_or(|it| it == backup.manifest.cluster) {
         return Ok(());
     }
-    if args.overwrite || args.delete_new || args.until.is_some() {
-        return Err(Failure::new(Exit::Conflict, message)
-            .with_hint("check --endpoints, or pass --other-cluster"));
-    }
-    output::note(&format!("warning: {message}"));
-    Ok(())
+    let message = format!("{} is a backup of another cluster", backup.name);
+    Err(Failure::new(Exit::Conflict, message)
+        .with_hint("check --endpoints, or pass --other-cluster"))
 }
