@@ -124,7 +124,7 @@ impl Backups {
     }
 
     async fn check_mirror(&self, workload: &Workload) -> anyhow::Result<()> {
-        let export = kvctl_ok(&self.destination, &["export", "-"]).await?;
+        let export = kvctl_ok(&self.destination, &["export", "-", "--no-snapshot"]).await?;
         let lines: Vec<&str> = export.lines().filter(|line| !line.contains(MIRROR_KEY)).collect();
         workload.check_export("the mirror", &lines.join("\n"))
     }

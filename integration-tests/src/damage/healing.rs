@@ -219,7 +219,7 @@ impl<'a> Observer<'a> {
     }
 
     async fn check_export(&self) -> anyhow::Result<()> {
-        let lines = self.testbed.kvctl(&["export", "-"]).await?;
+        let lines = self.testbed.kvctl(&["export", "-", "--no-snapshot"]).await?;
         self.workload.check_export("the export", &lines)
     }
 

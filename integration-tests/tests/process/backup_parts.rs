@@ -83,6 +83,7 @@ async fn four_workers_create_one_backup_that_three_workers_restore() -> anyhow::
     let outputs = try_join_all(lines.iter().map(|line| run(&cluster, line))).await?;
     let backup = outputs.iter().find(|it| it["name"].is_string()).context("no backup")?;
     ensure!(backup["records"] == 200 && backups(target.path()) == 1, "{outputs:?}");
+    ensure!(backup["cut"] == "instant", "{backup}");
     ensure!(run(&cluster, &create(2)).await?["name"] == backup["name"]);
     let whole = run(&cluster, &format!("backup create {}", tempdir()?.path().display())).await?;
     ensure!(whole["sum"] == backup["sum"], "{whole} differs from {backup}");
@@ -106,7 +107,8 @@ async fn four_workers_create_one_backup_that_three_workers_restore() -> anyhow::
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_parts_have_one_cut_even_if_the_first_cut_is_lost() -> anyhow::Result<()> {
     let (cluster, target) = (start(1, 8).await?, tempdir()?);
-    let create = |part: &str| format!("backup create {} --part {part}", target.path().display());
+    let create =
+        |part: &str| format!("backup create {} --atomic --part {part}", target.path().display());
     let write_all = async |value: &str| {
         let put = |number| BatchOp {
             key: Some(format!("k{number}")),

@@ -3,6 +3,7 @@
 mod chaos;
 mod clocks;
 mod follower;
+mod newest;
 mod recording;
 mod resume;
 mod retention;

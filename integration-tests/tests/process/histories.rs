@@ -307,7 +307,12 @@ async fn partial_scans_exports_and_backups_name_the_missing_partitions() -> anyh
     ensure!(listed.contains("complete") && listed.contains("partial"), "{listed}");
 
     let restored = start(1, 4).await?;
-    let output = kvctl(&restored, &["restore", &path("backups")]).await?;
+    let stopped = kvctl(&restored, &["restore", &path("backups")]).await?;
+    ensure!(
+        stopped.status.code() == Some(4) && stderr(&stopped).contains("is partial"),
+        "{stopped:?}"
+    );
+    let output = kvctl(&restored, &["restore", &path("backups"), "--allow-incomplete"]).await?;
     ensure!(output.status.success() && stderr(&output).contains(&named), "{output:?}");
     ensure!(count(&restored, "v").await? == left);
     cluster.finish().and(restored.finish())

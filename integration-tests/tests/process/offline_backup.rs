@@ -46,7 +46,8 @@ fn files(directory: &Path) -> anyhow::Result<BTreeMap<PathBuf, Vec<u8>>> {
 pub async fn restored((target, output): &(TempDir, Output)) -> anyhow::Result<Cluster> {
     ensure!(output.status.success(), "{output:?}");
     let cluster = start(1, 2).await?;
-    kvctl_ok(&cluster, &["restore", &target.path().display().to_string()]).await?;
+    kvctl_ok(&cluster, &["restore", &target.path().display().to_string(), "--allow-incomplete"])
+        .await?;
     Ok(cluster)
 }
 

@@ -19,7 +19,9 @@ async fn expiring_keys_are_copied_whatever_the_local_time() -> anyhow::Result<()
         other.cluster.addresses()[0]
     );
     for offset in ["+2h", "-1h"] {
-        for line in ["restore T", "import keys.jsonl", "undo T --prefix= --yes", &mirror] {
+        for line in
+            ["restore T", "import keys.jsonl", "undo T --prefix= --other-cluster --yes", &mirror]
+        {
             let ended = other.kvctl(line).skewed(offset).exits(0, "").await?;
             ensure!(
                 other.contents().await? == wanted && !ended.stderr.contains("starting it again"),

@@ -32,10 +32,11 @@ async fn a_stale_backup_neither_displaces_a_complete_one_nor_counts_as_the_last(
             && site.json(PRUNE).await?["deleted"] == json!([])
     );
     let other = site.other().await?;
-    other
-        .kvctl("restore T")
-        .exits(0, &format!("the newest complete backup is {}", name_of(&complete)?))
-        .await?;
+    let stale = name_of(&site.json("backup ls T").await?["backups"][1])?;
+    let choices = [name_of(&complete)?, stale].map(|name| format!("add `{name}`"));
+    other.kvctl("restore T").exits(4, &choices[0]).await?.check(4, &choices[1])?;
+    ensure!(other.contents().await?.is_empty());
+    other.kvctl("restore T --allow-incomplete").exits(0, "is stale").await?;
     other
         .kvctl("undo T --prefix k/ --delete-new --other-cluster --yes")
         .exits(2, "needs a complete backup")

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::ensure;
+use integration_tests::cluster::find_binary;
 use integration_tests::shim::{Calls, Fault};
 use rustix::process::Signal;
 use serde_json::json;
@@ -15,7 +16,9 @@ async fn every_reader_pins_its_backup() -> anyhow::Result<()> {
     let site = Site::start().await?;
     let (old, _, other) =
         (site.back_up("old").await?, site.back_up("new").await?, site.other().await?);
-    for command in ["restore", "backup verify", "backup export", "undo --prefix k/ --yes"] {
+    for command in
+        ["restore", "backup verify", "backup export", "undo --prefix k/ --other-cluster --yes"]
+    {
         let reader =
             other.kvctl(&format!("{command} T {old}")).held_at("T/chunks", Calls::Reads).await?;
         ensure!(site.json(PRUNE).await?["protected"][&old] == "in-use", "{command}");
@@ -152,22 +155,31 @@ async fn a_worker_that_dies_while_it_repeats_a_pruned_part_still_creates_the_bac
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_targets_and_exports_are_private_and_existing_targets_keep_their_modes()
--> anyhow::Result<()> {
+async fn all_that_is_written_is_private_in_any_directory_and_under_any_umask() -> anyhow::Result<()>
+{
     let site = Site::start().await?;
     let mode = |path| fs::metadata(path).map_or(0, |it| it.permissions().mode() & 0o777);
-    site.back_up("v").await?;
-    site.run("export keys.jsonl").await?;
-    ensure!(
-        mode(site.path("T")) == 0o700 && site.files("").into_iter().all(|it| mode(it) == 0o600)
+    site.fill("k/", 10, "v").await?;
+    let script = format!(
+        "set -e; umask 0; kvctl={}; mkdir -p out/T/chunks; cd out
+        $kvctl backup create new
+        $kvctl backup create T
+        $kvctl backup follow T --once
+        $kvctl export keys
+        $kvctl export - >piped-keys
+        $kvctl backup export T >saved-keys
+        $kvctl del k/1
+        $kvctl undo T --key k/1 --yes",
+        find_binary("kvctl", "KVCTL")?.display()
     );
-    fs::create_dir(site.path("shared"))?;
-    fs::set_permissions(site.path("shared"), fs::Permissions::from_mode(0o755))?;
-    fs::write(site.path("control"), "")?;
-    site.run("backup create shared").await?;
-    ensure!(
-        mode(site.path("shared")) == 0o755
-            && site.files("shared").into_iter().all(|it| mode(it) == mode(site.path("control")))
-    );
+    fs::write(site.path("script"), script)?;
+    site.invoke("sh".as_ref(), "script").exits(0, "").await?;
+
+    let readable: Vec<_> =
+        site.files("out").into_iter().filter(|it| mode(it.clone()) != 0o600).collect();
+    ensure!(readable.is_empty(), "{readable:?}");
+    let directories = ["new", "T", "T/chunks", "T/backups", "T/changes"];
+    let modes = directories.map(|name| mode(site.path("out").join(name)));
+    ensure!(modes == [0o700, 0o777, 0o700, 0o700, 0o700], "{modes:?}");
     site.cluster.finish()
 }

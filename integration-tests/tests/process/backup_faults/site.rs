@@ -134,8 +134,9 @@ impl Site {
             .collect())
     }
 
+    /// Scans the keys, so that the result does not depend on the code that reads backups.
     pub async fn contents(&self) -> anyhow::Result<BTreeMap<String, Value>> {
-        self.exported("export -").await
+        self.exported("export - --no-snapshot").await
     }
 
     /// Returns the states of the backups, oldest first.

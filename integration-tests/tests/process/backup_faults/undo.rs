@@ -73,11 +73,7 @@ async fn each_flag_does_more_and_every_undo_can_be_reverted() -> anyhow::Result<
     site.kvctl("undo T --prefix k/").exits(2, "112 keys, to recreate").await?;
     site.run("undo T --prefix k/ --dry-run --yes").await?;
     ensure!(site.contents().await? == bad && site.files("") == site.files("T"));
-    site.other()
-        .await?
-        .kvctl("undo T --prefix k/ --overwrite --yes")
-        .exits(4, "another cluster")
-        .await?;
+    site.other().await?.kvctl("undo T --prefix k/ --yes").exits(4, "another cluster").await?;
     for (flags, written) in [
         ("--key k/1", 1),
         ("--prefix k/", 112),

@@ -75,7 +75,7 @@ async fn large_changes_are_restored_in_parts_and_an_age_resumes_its_restore() ->
     }
     let (time, other, contents) = (save(&site).await?, site.other().await?, site.contents().await?);
     ensure!(site.files("T/changes").len() >= super::change_files(&site).len() + 2);
-    other.kvctl("restore T --at now --part 1/3").exits(2, "needs a time").await?;
+    other.kvctl("backup export T --at now --part 1/3").exits(2, "needs a time").await?;
     for part in 1..=3 {
         other.run(&format!("restore T --at {time} --part {part}/3")).await?;
     }
@@ -113,7 +113,8 @@ async fn a_second_follower_takes_over_and_a_pause_is_a_gap() -> anyhow::Result<(
     let last: serde_json::Value =
         serde_json::from_str(&get_text(&site.cluster, "/v1/admin/last-backup").await?)?;
     ensure!((began_ms..=Some(now_ms())).contains(&last["began_ms"].as_u64()), "{last}");
-    site.kvctl("backup export T").exits(0, "--at uses them").await?;
+    site.kvctl("backup export T").exits(0, "using the recovery point").await?;
+    site.kvctl("backup export T --at 30").exits(2, "needs a unit").await?;
     site.kvctl("backup export T --at 1h")
         .skewed("+2h")
         .exits(3, "no backup or recovery point")
@@ -147,6 +148,7 @@ async fn an_unavailable_partition_marks_the_points_and_the_others_are_saved() ->
         .exits(0, "may lack writes")
         .await?
         .check(0, r#""new""#)?;
+    site.kvctl("backup export T --key k/0").exits(0, "skipped").await?.check(0, r#""old""#)?;
     site.cluster.restart(victim).await?;
     next_point(&mut follower).await?;
     check_newest(&site).await?;

@@ -4,7 +4,7 @@ use anyhow::ensure;
 use integration_tests::shim::Calls;
 
 use super::{advice, save};
-use crate::backup_faults::site::{PRUNE, Site};
+use crate::backup_faults::site::{PRUNE, Site, name_of};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_request_is_rejected_and_names_the_command_that_resumes() -> anyhow::Result<()> {
@@ -14,8 +14,9 @@ async fn another_request_is_rejected_and_names_the_command_that_resumes() -> any
     let old = site.contents().await?;
     site.fill("orders/", 100, "1").await?;
     let second = save(&site).await?;
+    let base = name_of(&site.json("backup ls T").await?["backups"][0])?;
 
-    for begun in ["restore T".to_owned(), format!("restore T --at {first}")] {
+    for begun in [format!("restore T {base}"), format!("restore T --at {first}")] {
         let other = site.other().await?;
         drop(other.kvctl(&begun).held_at("T/chunks", Calls::Reads).await?);
 
