@@ -16,7 +16,6 @@ mod listing;
 mod output;
 mod overview;
 mod past_time;
-mod private_file;
 mod progress;
 #[cfg(test)]
 mod reference;

@@ -11,7 +11,6 @@ use crate::commands::export::Line;
 use crate::exit::{Exit, Failure};
 use crate::libraries::Stderr;
 use crate::output::{self, count};
-use crate::private_file;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -36,7 +35,7 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     let skip_damaged = args.selection.skip_damaged;
     args.part.map_or(Ok(()), |_| args.point.require_absolute())?;
     let target = args.encryption.open(&args.target).await?;
-    private_file::protect_stdout()?;
+    output::make_stdout_private()?;
 
     with_reader(&target, Failure::interrupted("the export is incomplete"), async |reader| {
         let origin = Origin { name: args.name.as_deref(), ..Origin::default() };

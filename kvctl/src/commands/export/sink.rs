@@ -9,8 +9,8 @@ use placement::{PartitionBits, key_hash};
 use super::Line;
 use super::output_file::OutputFile;
 use crate::exit::Failure;
+use crate::output;
 use crate::progress::Progress;
-use crate::{output, private_file};
 
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -24,7 +24,7 @@ pub struct Sink {
 
 impl Sink {
     pub fn stdout() -> Result<Self, Failure> {
-        private_file::protect_stdout()?;
+        output::make_stdout_private()?;
         Ok(Self { file: None, progress: None, buffer: Vec::new(), count: 0 })
     }
 
