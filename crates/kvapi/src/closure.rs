@@ -26,6 +26,9 @@ pub enum ClosureState {
     Filling,
     /// The cluster rejects clients, because a mirror's destination has replaced it.
     Retired,
+    /// A state that this version does not know; a server never sends it.
+    #[serde(other)]
+    Unrecognised,
 }
 
 /// The body of `POST /v1/admin/closure`.

@@ -175,7 +175,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-pub async fn bootstrap(
+pub(super) async fn bootstrap(
     client: &Client,
     request: &InitRequest,
     is_filling: bool,

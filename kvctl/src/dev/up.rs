@@ -192,7 +192,11 @@ async fn bootstrap_if_needed(
         ));
     }
 
-    match crate::commands::init::bootstrap(&client, &request, manifest.filling).await {
+    let initialised = match manifest.filling {
+        true => client.init_filling(&request).await,
+        false => client.init(&request).await,
+    };
+    match initialised {
         Ok(response) => {
             note(&format!("initialised cluster {}, epoch {}", response.cluster_id, response.epoch));
             if capacity::is_crowded(manifest.partitions, initial_nodes.len()) {
