@@ -193,6 +193,7 @@ async fn each_endpoint_accepts_exactly_the_tokens_with_its_scope() {
                 ("/metrics", _) => &["metrics", "admin"],
                 ("/version" | "/v1/ring" | "/v1/multiplex", _) => &all,
                 ("/v1/admin/contents" | "/v1/admin/access", _) => &["admin"],
+                ("/v1/admin/closure", "get") => &all,
                 (path, "get") if path.starts_with("/v1/admin/") => &["view", "admin"],
                 (path, _) if path.starts_with("/v1/admin/") => &["admin"],
                 (path, method) => panic!("no expected scopes for {method} {path}"),
