@@ -87,7 +87,7 @@ impl Problem {
     /// attempt.
     #[must_use]
     pub fn stamp_expired() -> Self {
-        let detail = "the write's stamp has expired, or does not match the cluster's time";
+        let detail = "the write's stamp has expired, or the cluster was restarted or replaced";
         let problem = Self::new(ProblemCode::RequestTimeout, detail);
         problem.about_stamp(StatusCode::SERVICE_UNAVAILABLE)
     }
@@ -109,6 +109,14 @@ impl Problem {
         };
         let problem = Self::new(ProblemCode::OutcomeUnknown, detail);
         problem.with_outcome(Outcome::Unknown, retry).about_stamp(StatusCode::CONFLICT)
+    }
+
+    /// Changes the problem of an expired stamp to that of a stamp in the future.
+    #[must_use]
+    pub fn about_future_stamp(self) -> Self {
+        let detail = "the write's stamp is ahead of the cluster's time: take a new reading from \
+                      `KV-Timeline`, and advance it with a monotonic clock";
+        Self { detail: detail.to_owned(), ..self }
     }
 
     /// Returns whether the write was rejected because of its stamp. This attempt has had no effect.

@@ -29,6 +29,8 @@ pub enum StampRejection {
     /// All nodes have restarted since the first attempt, but no record of an earlier attempt can have
     /// expired. So the write can be repeated with the same idempotency key and a new stamp.
     Renewable,
+    /// The stamp is ahead of the leader's time. An earlier attempt with it may still be applied.
+    InFuture,
 }
 
 impl Stamp {
@@ -53,8 +55,15 @@ impl Stamp {
         previous: Option<TimeCheckpoint>,
         current: Option<TimeCheckpoint>,
     ) -> StampRejection {
-        let Some((previous, current)) = previous.zip(current) else { return StampRejection::Final };
         let TimelineTime { timeline, time_ms } = self.first_attempt;
+        let is_ahead_of = |now: TimeCheckpoint| {
+            timeline == TimelineTag::of(now.timeline) && time_ms > now.timeline_ms
+        };
+        if current.is_some_and(is_ahead_of) {
+            return StampRejection::InFuture;
+        }
+
+        let Some((previous, current)) = previous.zip(current) else { return StampRejection::Final };
         if timeline != TimelineTag::of(previous.timeline) || previous.timeline == current.timeline {
             return StampRejection::Final;
         }

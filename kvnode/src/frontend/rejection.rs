@@ -10,6 +10,7 @@ use kvapi::problem::{Outcome, Retry};
 use kvapi::{Problem, ProblemCode};
 use kvcore::Overload;
 use kvcore::partition::Closure;
+use kvcore::stamp::StampRejection;
 use metrics::{Counter, counter};
 
 use super::reading::BodyError;
@@ -120,7 +121,12 @@ pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
         RequestError::TimedOut => overloaded(Overload::Timeout),
         RequestError::Contended => overloaded(Overload::Contention),
         RequestError::OutcomeUnknown => problem(ProblemCode::OutcomeUnknown),
-        RequestError::Stamp(_) => Problem::stamp_expired(),
+        RequestError::Stamp(StampRejection::InFuture) => {
+            Problem::stamp_expired().about_future_stamp()
+        }
+        RequestError::Stamp(StampRejection::Final | StampRejection::Renewable) => {
+            Problem::stamp_expired()
+        }
         RequestError::KeyLength { bytes: 0 } => problem(ProblemCode::EmptyKey),
         RequestError::KeyLength { bytes: _ } => problem(ProblemCode::KeyTooLong),
         RequestError::ValueTooLarge { bytes: _, bytes_max: _ }

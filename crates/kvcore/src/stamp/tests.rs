@@ -28,7 +28,7 @@ fn a_stamp_is_translated_into_the_partitions_time() {
 
 #[test]
 fn a_stamp_is_renewable_only_if_a_restart_cannot_have_ended_its_record() {
-    use StampRejection::{Final, Renewable};
+    use StampRejection::{Final, InFuture, Renewable};
 
     // The old timeline was an hour ahead of the wall time.
     let stamp = stamp(OLD, NOON + HOUR_MS + 5000);
@@ -42,7 +42,8 @@ fn a_stamp_is_renewable_only_if_a_restart_cannot_have_ended_its_record() {
     assert_eq!(after(NEW, NOON + HOUR_MS, NOON + HOUR_MS), Final, "the clocks are ahead");
     assert_eq!(after(NEW, NOON + HOUR_MS, NOON + 20_000), Final, "the clocks were ahead");
     assert_eq!(after(NEW, NOON - HOUR_MS, NOON - HOUR_MS), Final, "the clocks are behind");
-    assert_eq!(after(OLD, NOON + 20_000, NOON + 20_000), Final, "the timeline has survived");
+    assert_eq!(after(OLD, NOON + 2 * HOUR_MS, NOON + 20_000), Final, "the timeline has survived");
+    assert_eq!(after(OLD, NOON + HOUR_MS, NOON), InFuture);
 
     let current = TimeCheckpoint { timeline: NEW, timeline_ms: NOON, wall_ms: NOON };
     assert_eq!(stamp.rejection(None, Some(current)), Final, "another cluster");

@@ -261,7 +261,11 @@ pub(super) fn request_problem(app: &App, error: RequestError, is_idempotent: boo
     if let RequestError::Stamp(rejection) = error
         && is_idempotent
     {
-        return Problem::stamp_of_retry_expired(rejection == StampRejection::Renewable);
+        let problem = Problem::stamp_of_retry_expired(rejection == StampRejection::Renewable);
+        return match rejection {
+            StampRejection::InFuture => problem.about_future_stamp(),
+            StampRejection::Final | StampRejection::Renewable => problem,
+        };
     }
     let problem = request_rejection(error, app.service().view().as_deref()).into_problem();
     match is_unknown && is_idempotent {
