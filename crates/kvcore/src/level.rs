@@ -268,6 +268,8 @@ impl Level {
     pub const CLOSURES: Self = Self(19);
     /// Tokens can be copied and declared by their hashes, and revoked IDs are recorded.
     pub const PORTABLE_ACCESS: Self = Self(19);
+    /// A partition that may have lost writes raises its versions above theirs.
+    pub const RAISED_VERSIONS: Self = Self(19);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::VERDICTS;

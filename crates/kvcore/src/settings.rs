@@ -25,8 +25,8 @@ pub fn scaled(time: Duration, election_timeout: Duration) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-/// The settings of a node's core. Except for the election timeout, they are equal on all nodes of a
-/// cluster.
+/// The settings of a node's core. Except for the election timeout and what describes the local store,
+/// they are equal on all nodes of a cluster.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Interval of the periodic work.
@@ -121,6 +121,9 @@ pub struct Settings {
     pub suspect_misses: u32,
     /// Missed heartbeats after which a node is down. Scaled.
     pub down_misses: u32,
+    /// The node's store is a copy, such as a restored disk snapshot. A partition that has logged nothing
+    /// since this time, in Unix milliseconds, may have lost writes. 0 if the store is the original.
+    pub store_copied_ms: u64,
 }
 
 impl Default for Settings {
@@ -161,6 +164,7 @@ impl Default for Settings {
             node_heartbeat: Duration::from_millis(500),
             suspect_misses: 3,
             down_misses: 10,
+            store_copied_ms: 0,
         }
     }
 }

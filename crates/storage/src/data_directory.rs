@@ -7,9 +7,10 @@
 use std::fs;
 use std::io;
 use std::ops::Deref;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
@@ -63,6 +64,17 @@ impl DataDirectory {
     #[must_use]
     pub fn configured(&self) -> &Path {
         &self.0.configured
+    }
+
+    /// Returns when `db` was created, in nanoseconds, or its inode number if the file system does not record
+    /// that. A copy has another value, but a restored image of the volume has the same.
+    ///
+    /// # Errors
+    /// The OS error.
+    pub fn store_fingerprint(&self) -> io::Result<u128> {
+        let store = fs::metadata(self.join(STORE))?;
+        let created = store.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        Ok(created.map_or(store.ino().into(), |since| since.as_nanos()))
     }
 
     /// Returns a held path for a file in this directory, and any other path unchanged.

@@ -40,8 +40,17 @@ const FORMAT_FILE_UNFINISHED: &str = "FORMAT.tmp";
 /// Takes the place of [`FORMAT_FILE`] until the directory is initialized again.
 const DISCARDED_FILE: &str = "DISCARDED";
 /// The entries that belong to a node's identity and data, apart from the store and second copies.
-const NODE_ENTRIES: [&str; 8] =
-    ["DAMAGED", "EVENTS", "PEERS", "STARTS", "SYNCED", "SYNCED-MANIFEST", "incoming", "snapshots"];
+const NODE_ENTRIES: [&str; 9] = [
+    "DAMAGED",
+    "EVENTS",
+    "PEERS",
+    "STARTS",
+    "STORE-ID",
+    "SYNCED",
+    "SYNCED-MANIFEST",
+    "incoming",
+    "snapshots",
+];
 /// The entries that file systems put on a new volume.
 pub const VOLUME_ENTRIES: [&str; 3] = ["lost+found", ".snapshot", ".zfs"];
 const FORMAT_TEXT: &str = "ringkv data directory, format ";

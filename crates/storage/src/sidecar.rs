@@ -34,6 +34,8 @@ pub enum SidecarFile {
     Peers,
     /// The reason why the node must not run.
     Fenced,
+    /// What tells the store from a copy of it.
+    StoreId,
 }
 
 impl SidecarFile {
@@ -46,6 +48,7 @@ impl SidecarFile {
             Self::Starts => "STARTS",
             Self::Peers => "PEERS",
             Self::Fenced => "FENCED",
+            Self::StoreId => "STORE-ID",
         }
     }
 

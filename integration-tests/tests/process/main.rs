@@ -63,6 +63,7 @@ mod leader_failover;
 mod linearizable;
 mod local_damage;
 mod logs;
+mod lost_versions;
 mod mirror;
 mod mistakes;
 mod moved_directories;

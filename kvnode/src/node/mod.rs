@@ -2,6 +2,7 @@
 
 mod backlogs;
 mod compaction;
+mod copied_store;
 mod credentials;
 mod departure;
 mod diagnostics;
@@ -36,7 +37,7 @@ use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
 use kvcore::event::Alarm;
 use kvcore::group::GroupSummary;
 use kvcore::report::NodeReport;
-use kvcore::{ClusterClock, ClusterId, CoreConfig};
+use kvcore::{ClusterClock, ClusterId, CoreConfig, Settings};
 use placement::NodeId;
 use storage::snapshot::Snapshots;
 use storage::{Database, DiskGuard};
@@ -150,6 +151,9 @@ impl Node {
                 "the data directory is in memory (tmpfs): its data is lost when the machine restarts"
             );
         }
+
+        let level = boot.view.as_ref().map(|view| view.level);
+        let store_copied_ms = copied_store::detect(&config.data_dir, identity.node, level);
 
         // 2. Establish the node's identity, and create the handles that all parts share.
         let registration = Registration {
@@ -275,7 +279,7 @@ impl Node {
             config: CoreConfig {
                 node: identity.node,
                 identity: admissions.provenance(),
-                settings: config.settings,
+                settings: Settings { store_copied_ms, ..config.settings },
                 faults: config.faults,
                 now: clock::now(),
                 unix_ms: clock::wall_ms(),

@@ -69,6 +69,7 @@ pub(crate) fn check_command(
         }
         Command::Expire { .. }
         | Command::Tick
+        | Command::RaiseVersions { .. }
         | Command::KeepEvents { .. }
         | Command::StopRecording
         | Command::TrimEvents

@@ -33,5 +33,6 @@ pub(crate) use turn::{ClusterFreeSpace, CompletedSyncs, HeartbeatsDue, Turn};
 pub use write::expiry::EXPIRED_BYTES_MAX;
 #[cfg(test)]
 pub(crate) use write::expiry::EXPIRY_BATCH_ROWS;
+pub(crate) use write::lost_writes::append_version_raise;
 pub use write::proposals::LOCK_WAIT_MAX;
 pub(crate) use write::proposals::{GroupCommand, Waiter};

@@ -13,7 +13,7 @@ use super::rows::Records;
 use super::staged::Staged;
 use super::state::PartitionState;
 use super::write::{Action, IdempotencyError, Lifetime, StoredResult, Write, WriteResult};
-use super::{idempotency, transaction};
+use super::{idempotency, lost_versions, transaction};
 use crate::ids::{COUNTER_MAX, Version};
 
 /// Applies one command.
@@ -148,6 +148,10 @@ fn apply_command<R: Records>(
             Ok(WriteOutcome::Expired)
         }
         Command::Tick => Ok(WriteOutcome::Ticked),
+        Command::RaiseVersions { above } => {
+            lost_versions::skip(state, records, above);
+            Ok(WriteOutcome::Ticked)
+        }
         Command::KeepEvents { millis, with_touches, bytes_max } => {
             let after = events::keep(state, millis, with_touches, bytes_max);
             Ok(WriteOutcome::EventsKept { after, version: state.next_version() })

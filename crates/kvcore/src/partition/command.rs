@@ -160,6 +160,8 @@ pub enum Command {
     SetClosure(Option<Closure>),
     /// An admin's [`Command::Series`], which a closed partition does not reject. Since feature level 19.
     Bypass(Vec<Write>),
+    /// Skips the versions of writes that the partition may have lost. Since feature level 19.
+    RaiseVersions { above: Version },
 }
 
 /// A record from a backup.
@@ -194,6 +196,7 @@ impl Command {
             | Self::RecordComparison { .. }
             | Self::Expire { .. }
             | Self::Tick
+            | Self::RaiseVersions { .. }
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -269,6 +272,7 @@ impl Command {
             | Self::Scrub
             | Self::RecordComparison { .. }
             | Self::Tick
+            | Self::RaiseVersions { .. }
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -292,6 +296,7 @@ impl Command {
             | Self::RecordComparison { .. }
             | Self::Expire { .. }
             | Self::Tick
+            | Self::RaiseVersions { .. }
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -374,6 +379,7 @@ impl Command {
             | Self::RecordComparison { .. }
             | Self::Expire { .. }
             | Self::Tick
+            | Self::RaiseVersions { .. }
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -405,6 +411,7 @@ impl Command {
             | Self::RecordComparison { .. }
             | Self::Expire { .. }
             | Self::Tick
+            | Self::RaiseVersions { .. }
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -442,6 +449,7 @@ impl Command {
             | Self::RecordComparison { .. }
             | Self::Expire { .. }
             | Self::Tick
+            | Self::RaiseVersions { .. }
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -472,6 +480,7 @@ impl Command {
             | Self::Scrub
             | Self::RecordComparison { .. }
             | Self::Tick
+            | Self::RaiseVersions { .. }
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -503,6 +512,7 @@ impl Command {
             | Self::Bypass(_)
             | Self::Expire { .. }
             | Self::Tick
+            | Self::RaiseVersions { .. }
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -571,6 +581,7 @@ impl Command {
             Self::KeepEvents { .. } | Self::TrimEvents => Level::WATCHES_AND_TOKENS,
             Self::Series(_) => Level::WRITE_SERIES,
             Self::StopRecording => Level::LONG_RECORDING,
+            Self::RaiseVersions { .. } => Level::RAISED_VERSIONS,
         }
     }
 }

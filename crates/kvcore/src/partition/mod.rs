@@ -15,6 +15,7 @@ mod event_budget;
 mod events;
 mod execute;
 mod idempotency;
+mod lost_versions;
 mod map;
 mod outcome;
 pub mod packed;
@@ -43,6 +44,7 @@ pub use digest::{
 pub use events::{Change, EVENTS_MAX, EventAvailability, Events, KeyEvent};
 pub use idempotency::RecordLocation;
 pub(crate) use idempotency::fingerprint;
+pub(crate) use lost_versions::KnownHistory;
 pub use map::RecordMap;
 pub use outcome::{SingleOutcome, WriteOutcome};
 pub use patch::Patch;

@@ -139,6 +139,7 @@ impl Forecast {
             | Command::Scrub
             | Command::RecordComparison { .. }
             | Command::Tick
+            | Command::RaiseVersions { .. }
             | Command::TrimEvents
             | Command::StopRecording
             | Command::SetClosure(_)

@@ -111,7 +111,10 @@ fn a_partition_recovers_from_its_surviving_replica_and_ignores_the_old_majority(
     cluster.wait_until("a leader", |world| serving_leader(world, group()) == Some(survivor));
     assert!(cluster.stored(survivor, "k").is_some());
     cluster.check_superseded_replica_is_ignored(survivor, superseded);
+    let before = cluster.stored(survivor, "k").unwrap().version;
     cluster.write(survivor, "k", "after the recovery");
+    let after = cluster.stored(survivor, "k").unwrap().version;
+    assert!(after.get() > before.get() + (1 << 31), "{after} could be that of a lost write");
     cluster.old_majority_returns(&lost);
 
     let changes: Vec<Change> = lost.iter().map(|node| Change::Remove(cluster.id(*node))).collect();

@@ -77,6 +77,9 @@ impl<R> Replica<R> {
         if !are_alive || !self.can_coalesce_heartbeats(turn) || !self.is_idle() {
             return None;
         }
+        if self.raft.must_raise_versions(turn) {
+            return None;
+        }
         if !self.depends_on_clock() {
             return Some(Time::NEVER);
         }

@@ -151,7 +151,8 @@ impl RaftGroup {
     /// offset to translate expiry times, and a later leader may not know the logged timeline.
     pub fn is_time_entry_due<R>(&self, turn: &Turn<'_, R>) -> bool {
         let state = &self.log().progress.state;
-        let needs_clock = state.has_deadlines() || state.offset.ahead_ms != 0;
+        let needs_clock =
+            state.has_deadlines() || state.offset.ahead_ms != 0 || self.must_raise_versions(turn);
         if !needs_clock || !self.is_leader() || !self.may_serve(turn) {
             return false;
         }

@@ -9,6 +9,7 @@ pub(super) mod delays;
 pub(super) mod event_retention;
 pub(super) mod expiry;
 pub(super) mod lock_queue;
+pub(super) mod lost_writes;
 pub(super) mod proposals;
 pub(super) mod propose;
 mod stamps;

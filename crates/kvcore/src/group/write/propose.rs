@@ -244,9 +244,14 @@ impl<R> Proposer<R> {
 
         let entry_time = raft.entry_time(turn);
         let has_expiring_rows = raft.log().progress.state.has_expiring_rows();
-        if entry_time.is_none() && self.waiting.needs_time(has_expiring_rows) {
+        let must_raise = raft.must_raise_versions(turn);
+        if entry_time.is_none() && (must_raise || self.waiting.needs_time(has_expiring_rows)) {
             // A node that has just started learns the time within two heartbeats.
             return;
+        }
+        if must_raise {
+            let raise = GroupCommand::Partition(raft.version_raise(turn));
+            self.waiting.commands.push_front((raise, None));
         }
 
         if let Some(time) = entry_time {

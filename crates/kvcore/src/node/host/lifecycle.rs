@@ -128,6 +128,10 @@ impl<R> Host<R> {
         true
     }
 
+    pub fn is_tombstoned(&self, group: GroupId, replica: ReplicaId) -> bool {
+        self.tombstones.contains(&(group, replica))
+    }
+
     /// Whether a recovery has replaced a replica. Group 0 holds no keys, so its replicas always
     /// count as replaced.
     pub fn is_superseded(&self, replica: &Replica<R>) -> bool {

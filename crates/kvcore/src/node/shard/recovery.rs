@@ -1,15 +1,18 @@
 //! Disaster recovery of partitions, after an operator declared their majority permanently lost.
 //! Each partition continues from a single replica.
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
 use placement::PartitionId;
 
 use crate::cluster::{ClusterState, Survivor};
 use crate::configuration::{Configuration, Member};
-use crate::group::{MachineKind, ReplicaInit, Turn};
+use crate::group::{MachineKind, ReplicaInit, Turn, append_version_raise};
 use crate::ids::{GroupId, Version};
+use crate::level::Level;
 use crate::node::host::Host;
+use crate::partition::KnownHistory;
 use crate::storage::WriteOp;
 
 /// The local replicas that recoveries chose as the sole survivors of their partitions.
@@ -31,16 +34,30 @@ impl Survivors {
 
     /// Restarts each survivor as the only voter of its partition, unless that was already done.
     pub fn recover<R>(&self, host: &mut Host<R>, view: &ClusterState, turn: &mut Turn<'_, R>) {
+        // Computed once, so that no partition takes another's new floor for a sign of a wrong clock.
+        let floor = OnceCell::new();
+        let now_ms = turn.clocks.wall_ms(turn.now);
+        let floor = |host: &Host<R>| *floor.get_or_init(|| version_floor(host, now_ms));
+
         for &(group, survivor) in &self.0 {
             if survivor.old_id == Survivor::NO_REPLICA {
-                restart_empty(host, view, group, survivor.member, turn);
+                let local = host.replicas.get(group);
+                let is_done = local.is_some_and(|it| it.raft.id >= survivor.member.replica)
+                    || host.is_tombstoned(group, survivor.member.replica);
+                if !is_done {
+                    let floor = floor(host);
+                    restart_empty(host, view, (group, survivor.member), floor, turn);
+                }
                 continue;
             }
             let replica = host.replicas.get(group);
             let Some(replica) = replica.filter(|it| it.raft.id == survivor.old_id) else {
                 continue;
             };
-            let boot = replica.as_sole_voter(survivor.member, view.revision);
+            let mut boot = replica.as_sole_voter(survivor.member, view.revision);
+            if view.level >= Level::RAISED_VERSIONS {
+                boot = append_version_raise(boot, floor(host), turn);
+            }
             if let Some(mut replica) = host.take_replica(group) {
                 replica.abandon(turn);
             }
@@ -52,28 +69,23 @@ impl Survivors {
     }
 }
 
-/// Bootstraps a partition again without any keys, unless that was already done.
+/// Returns a version above those of all writes that the recovered partitions may have lost.
+fn version_floor<R>(host: &Host<R>, now_ms: u64) -> Version {
+    let states = host.replicas.iter().map(|replica| &replica.raft.log().progress.state);
+    KnownHistory::of(states).version_floor(now_ms)
+}
+
+/// Bootstraps a partition again without any keys.
 fn restart_empty<R>(
     host: &mut Host<R>,
     view: &ClusterState,
-    group: GroupId,
-    member: Member,
+    (group, member): (GroupId, Member),
+    floor: Version,
     turn: &mut Turn<'_, R>,
 ) {
-    if host.replicas.get(group).is_some_and(|replica| replica.raft.id < member.replica) {
-        host.remove_replica(group, turn);
-    }
+    host.remove_replica(group, turn);
+
     let configuration =
         Configuration { revision: view.revision, ..Configuration::of_voters(&[member]) };
-    // As in a restore, derive the version from the clock. No partition issues a million versions
-    // per second, so no lost version is reused.
-    let version =
-        Version(turn.clocks.wall_ms(turn.now).saturating_mul(1000)).min(Version::RAISED_MAX);
-    host.create_replica(
-        group,
-        member.replica,
-        0,
-        ReplicaInit::Restart(version, configuration),
-        turn,
-    );
+    host.create_replica(group, member.replica, 0, ReplicaInit::Restart(floor, configuration), turn);
 }
