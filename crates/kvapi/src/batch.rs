@@ -129,7 +129,8 @@ pub fn is_for_now(status: u16) -> bool {
     status >= 500 || status == 429
 }
 
-/// One operation. Keys and values are text, or arbitrary bytes in base64.
+/// One operation. Keys and values are text, or arbitrary bytes in base64. Omit the conditions and
+/// amounts that you do not need: an operation that takes them rejects `null`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BatchOp {

@@ -2,7 +2,6 @@
 //! of it is executed, and the checked operations wait in a temporary file if they do not fit in one
 //! batch.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Lines, Seek, Write};
 use std::path::Path;
@@ -37,7 +36,7 @@ pub struct Operations {
 }
 
 impl Operations {
-    /// Reads and checks a file. Warns about nulls that look like mistakes.
+    /// Reads and checks a file. Warns about the first null `ttl`, which can be a mistake.
     pub fn check(path: &Path, mut is_atomic: bool) -> Result<Self, Failure> {
         let failed = |error: Error| unreadable(path, error);
         let text = Text::new(open(path)?.0).map_err(|error| failed(error.into()))?;
@@ -45,7 +44,7 @@ impl Operations {
 
         let mut batches = Batches::default();
         let mut count = 0;
-        let mut nulls = Nulls::default();
+        let mut null_ttl_line = None;
         while let Some(item) = items.read().map_err(failed)? {
             if item.field.is_some() {
                 let invalid =
@@ -53,7 +52,10 @@ impl Operations {
                 is_atomic |= value::boolean(item.text.trim_matches('"')).map_err(invalid)?;
                 continue;
             }
-            let op = parse(&item, &mut nulls).map_err(failed)?;
+            let (op, has_null_ttl) = parse(&item).map_err(failed)?;
+            if has_null_ttl && matches!(op.base.op, OpKind::Put | OpKind::Incr) {
+                null_ttl_line.get_or_insert(item.line);
+            }
             batches.push(op, item.text.len()).map_err(spool_failure)?;
             count += 1;
         }
@@ -66,8 +68,11 @@ impl Operations {
         }
 
         let (first, rest) = batches.finish().map_err(spool_failure)?;
-        for warning in nulls.warnings(&name_of(path)) {
-            output::note(&warning);
+        if let Some(line) = null_ttl_line {
+            let file = name_of(path);
+            output::note(&format!(
+                "warning: line {line} of {file}: `ttl` is null, so no expiry is set"
+            ));
         }
         Ok(Self { count, is_atomic, first, rest })
     }
@@ -87,45 +92,6 @@ impl Operations {
 fn spool_failure(error: io::Error) -> Failure {
     Failure::new(Exit::CheckFailed, format!("cannot use a temporary file: {error}"))
         .with_hint("set TMPDIR to a writable directory with enough space")
-}
-
-/// The nulls that select a default. A script that lacks a value often writes them by mistake.
-#[derive(Default)]
-struct Nulls {
-    /// The first line and the number of operations, by field and effect.
-    found: BTreeMap<(String, &'static str), (u64, u64)>,
-}
-
-impl Nulls {
-    fn record(&mut self, line: u64, op: &BatchOp, null_fields: Vec<String>) {
-        let is_unconditional =
-            op.op.is_write() && op.if_match.is_none() && op.if_none_match.is_none();
-        for field in null_fields {
-            let effect = match (field.as_str(), op.op) {
-                ("by", OpKind::Incr) => "the operation adds 1",
-                ("min" | "max", OpKind::Incr) => "that bound is not checked",
-                ("if_match" | "if_none_match", _) if is_unconditional => {
-                    "the write is unconditional"
-                }
-                ("if_expires_at_ms", _) if op.if_match.is_some() => "the expiry is not checked",
-                ("ttl", OpKind::Put) => "the key never expires",
-                ("ttl", OpKind::Incr) => "a new counter never expires",
-                _ => continue,
-            };
-            self.found.entry((field, effect)).or_insert((line, 0)).1 += 1;
-        }
-    }
-
-    /// Returns one warning for each field and effect, however long the file is.
-    fn warnings(&self, file: &str) -> impl Iterator<Item = String> {
-        self.found.iter().map(move |((field, effect), (line, count))| {
-            let others = match count - 1 {
-                0 => String::new(),
-                others => format!(" (also in {})", output::count(others, "later operation")),
-            };
-            format!("warning: line {line} of {file}: `{field}` is null, so {effect}{others}")
-        })
-    }
 }
 
 /// Splits operations into batches.
@@ -171,8 +137,8 @@ impl Batches {
 }
 
 /// Parses an operation as the API does, but also accepts integers that are quoted or have a decimal
-/// point, and non-string values.
-fn parse(item: &Item, nulls: &mut Nulls) -> Result<Operation, Error> {
+/// point, and non-string values. Also returns whether `ttl` is null.
+fn parse(item: &Item) -> Result<(Operation, bool), Error> {
     let invalid =
         |error| Error::at(item.line, format!("invalid operation: {}", json::reason(&error)));
     let mut fields = Map::new();
@@ -191,12 +157,11 @@ fn parse(item: &Item, nulls: &mut Nulls) -> Result<Operation, Error> {
         let reason = "missing field `op`: to store keys and values without one, use `kvctl import`";
         return Err(Error::at(item.line, reason));
     }
-    let null_fields: Vec<String> =
-        fields.iter().filter(|(_, value)| value.is_null()).map(|(name, _)| name.clone()).collect();
+    let has_null_ttl = fields.get("ttl").is_some_and(Value::is_null);
     let operation: Operation = serde_json::from_value(Value::Object(fields)).map_err(invalid)?;
-    nulls.record(item.line, &operation.base, null_fields);
-    checked(operation)
-        .map_err(|reason| Error::at(item.line, format!("invalid operation: {reason}")))
+    let operation = checked(operation)
+        .map_err(|reason| Error::at(item.line, format!("invalid operation: {reason}")))?;
+    Ok((operation, has_null_ttl))
 }
 
 /// Validates an operation as a node would, and converts a `ttl` such as `1h` to seconds.
@@ -236,23 +201,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_nulls_that_have_an_effect_are_reported() {
-        let lines = [
-            r#"{"op":"get","key":"k","by":null,"if_match":null,"ttl":null}"#,
-            r#"{"op":"incr","key":"k","if_match":null,"if_none_match":"*"}"#,
+    fn a_null_condition_or_amount_is_an_error_on_its_line() {
+        let parse = |text: &str| parse(&Item { line: 3, field: None, text: text.to_owned() });
+
+        for text in [
             r#"{"op":"incr","key":"k","by":null}"#,
-            r#"{"op":"delete","key":"k","if_match":null}"#,
-            r#"{"op":"put","key":"k","value":"null","if_match": null}"#,
-        ];
-        let mut nulls = Nulls::default();
-        for (line, text) in (1..).zip(lines) {
-            parse(&Item { line, field: None, text: text.to_owned() }, &mut nulls).unwrap();
+            r#"{"op":"delete","key":"k","if_match": null}"#,
+        ] {
+            let Err(Error::Invalid { line: 3, reason }) = parse(text) else { panic!("{text}") };
+            assert!(reason.contains("is null"), "{reason}");
         }
-        let expected = [
-            "warning: line 3 of ops.json: `by` is null, so the operation adds 1",
-            "warning: line 4 of ops.json: `if_match` is null, so the write is unconditional \
-             (also in 1 later operation)",
-        ];
-        assert_eq!(nulls.warnings("ops.json").collect::<Vec<_>>(), expected);
+        assert!(parse(r#"{"op":"put","key":"k","value":"null","ttl":null}"#).is_ok_and(|it| it.1));
     }
 }

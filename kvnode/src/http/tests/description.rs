@@ -47,11 +47,24 @@ async fn every_combination_of_an_operations_fields_is_described() {
     for kind in schemas["OpKind"]["enum"].as_array().unwrap() {
         for selection in 0..1 << fields.len() {
             let mut op = json!({"op": kind});
+            let mut with_nulls = op.clone();
             for (index, (name, value)) in fields.iter().enumerate() {
-                op[name] = if selection & (1 << index) == 0 { Value::Null } else { value.clone() };
+                with_nulls[name] = Value::Null;
+                if selection & (1 << index) != 0 {
+                    op[name] = value.clone();
+                    with_nulls[name] = value.clone();
+                }
             }
-            let checked = serde_json::from_value::<Operation>(op.clone()).unwrap().check();
-            assert_eq!(allows(&api, &schemas["BatchOp"], &op), checked.is_ok(), "{op}");
+
+            let mut complete = with_nulls.clone();
+            complete["max"] = Value::Null;
+            complete["if_expires_at_ms"] = Value::Null;
+
+            for op in [op, with_nulls, complete] {
+                let parsed = serde_json::from_value::<Operation>(op.clone());
+                let is_valid = parsed.is_ok_and(|parsed| parsed.check().is_ok());
+                assert_eq!(allows(&api, &schemas["BatchOp"], &op), is_valid, "{op}");
+            }
         }
     }
 }
@@ -70,6 +83,10 @@ async fn ttls_and_conditions_of_operations_are_described() {
     for version in elements(&json!([null, 1, "\"1\"", "*"])) {
         ops.push(json!({"op": "delete", "key": "k", "if_match": version, "if_expires_at_ms": 0}));
     }
+    for name in ["if_match", "if_none_match", "if_expires_at_ms", "by", "min", "max"] {
+        ops.extend(["incr", "delete"].map(|op| json!({"op": op, "key": "k", name: null})));
+    }
+    ops.push(json!({"op": "delete", "key": "k", "if_match": 1, "if_expires_at_ms": null}));
     let batches = |op| [false, true].map(|atomic| json!({"ops": [op], "atomic": atomic}));
     check_bodies("/v1/batch", ops.iter().flat_map(batches)).await;
 }

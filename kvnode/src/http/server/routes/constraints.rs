@@ -89,7 +89,18 @@ fn batch_operation() -> Value {
     ]);
     let nonempty_key = optional("key_b64", json!({"minLength": 1}));
     let bounds = any([op("incr"), unset(&["min", "max"])]);
-    all([either("key", "key_b64"), nonempty_key, fields, conditions, bounds])
+    let nulls = all([
+        any([not_null(&["if_match"]), op("get"), set("if_none_match")]),
+        any([not_null(&["if_none_match"]), op("get"), op("delete"), set("if_match")]),
+        any([not_null(&["if_expires_at_ms"]), unset(&["if_match"])]),
+        any([not_null(&["by", "min", "max"]), optional("op", except(&["incr"]))]),
+    ]);
+    let lists_every_field = json!({"required": [
+        "key", "key_b64", "value", "value_b64", "content_type", "by", "min", "max", "if_none_match",
+        "if_expires_at_ms",
+    ]});
+    let nulls = any([nulls, lists_every_field]);
+    all([either("key", "key_b64"), nonempty_key, fields, conditions, bounds, nulls])
 }
 
 /// Requires exactly one of two fields to be set.
@@ -102,7 +113,13 @@ fn set(name: &str) -> Value {
     required(name, json!({"type": ["string", "number"]}))
 }
 
-/// Requires fields to be omitted or `null`, which the server treats alike.
+/// Requires fields to be omitted, or to have a value.
+fn not_null(names: &[&str]) -> Value {
+    let fields = names.iter().map(|name| ((*name).to_owned(), json!({"not": {"type": "null"}})));
+    json!({"properties": Map::from_iter(fields)})
+}
+
+/// Requires fields to be omitted or `null`.
 fn unset(names: &[&str]) -> Value {
     let fields = names.iter().map(|name| ((*name).to_owned(), json!({"type": "null"})));
     json!({"properties": Map::from_iter(fields)})
