@@ -97,14 +97,14 @@ QUEUED = [
     "CLIENT [GETNAME|SETNAME <name>|ID|NO-EVICT off|NOSUCH]",
     "CONFIG [GET maxmemory-policy|GET nosuch|NOSUCH]",
     "SCRIPT [KILL|NOSUCH]",
-    "AUTH [secret|default secret]",
+    "AUTH [secret|default secret|nobody secret]",
     "UNWATCH",
 ]
 # Commands that run only outside transactions and scripts.
 ALONE = [
     *["SELECT <database>", "KEYS <pattern>", "DBSIZE", "INFO keyspace"] * 2,
     *["SCAN 0 COUNT 1000 [MATCH <pattern>|TYPE string|TYPE hash|TYPE list|COUNT 0]*"] * 2,
-    "HELLO [2|3|3|4|x|3 SETNAME <name>|2 AUTH default secret]",
+    "HELLO [2|3|3|4|x|3 SETNAME <name>|2 AUTH default secret|3 AUTH nobody secret]",
     "FLUSHDB [SYNC|ASYNC]",
     "FLUSHALL [SYNC|ASYNC]",
     "SCRIPT [LOAD <script>|LOAD <script>|EXISTS <digest> <digest>|FLUSH|FLUSH async]",

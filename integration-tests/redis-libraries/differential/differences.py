@@ -123,10 +123,6 @@ def returns_binary_error(trial: Trial) -> bool:
     return re.search(rb"(ok|err) = '\\0", script) is not None
 
 
-def names_unknown_user(trial: Trial) -> bool:
-    return trial.name == "AUTH" and len(trial.words) == 3 and trial.words[1] != b"default"
-
-
 def exceeds_limit_in_script(trial: Trial) -> bool:
     return trial.place is Place.SCRIPT and b"exceeds maximum allowed size" in trial.reply.text
 
@@ -191,11 +187,6 @@ DIFFERENCES = [
         "Error and status replies are UTF-8",
         [command("EVAL", r"return {err = '\0\255'}", 0)],
         returns_binary_error,
-    ),
-    Difference(
-        "Without credentials, `AUTH USER PASSWORD` accepts anything",
-        example("AUTH nobody secret"),
-        names_unknown_user,
     ),
     Difference(
         "If it exceeds a limit, including the value size limit, or fails on an unsupported command or "

@@ -35,6 +35,13 @@ async fn redis_clients_share_keys_with_http_and_count_correctly_while_a_leader_i
     cluster.add_spare_with("z1", &["--redis-addr", &port.address()]).await?;
     let mut redis = Redis::connect(&port.address()).await?;
 
+    // Without credentials, only the default user exists, and it has no password.
+    ensure!(redis.call_line("AUTH default anything").await? == "+OK");
+    ensure!(redis.call_line("AUTH anything").await?.contains("without any password configured"));
+    for line in ["AUTH user wrong", "HELLO 3 AUTH user wrong"] {
+        ensure!(redis.call_line(line).await?.starts_with("-WRONGPASS"), "{line}");
+    }
+
     // A key written through Redis is visible over HTTP with its expiry time, and vice versa. Keys
     // are arbitrary bytes.
     let set_at = Instant::now();

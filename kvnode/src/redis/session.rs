@@ -167,17 +167,22 @@ impl Session {
         user: Option<&Bytes>,
         password: &Bytes,
     ) -> Result<(), Reply> {
-        if self.entrance != ConnectionSecurity::Encrypted {
+        let wrong = || Reply::Error(WRONGPASS.to_owned());
+        if frontend.credentials().is_none() {
+            // As in a Redis without a password: only the default user exists, and any password fits.
+            let is_default = user.is_none_or(|user| user == DEFAULT_USER);
+            return if is_default { Ok(()) } else { Err(wrong()) };
+        }
+
+        match self.entrance {
+            ConnectionSecurity::Encrypted => {}
+            ConnectionSecurity::Unencrypted => return Err(Reply::Error(NOAUTH.to_owned())),
             // As over HTTP, a client that already has full access needs no token.
-            return match self.entrance {
-                ConnectionSecurity::Unencrypted => Err(Reply::Error(NOAUTH.to_owned())),
-                _ => Ok(()),
-            };
+            ConnectionSecurity::Open | ConnectionSecurity::Operator => return Ok(()),
         }
 
         let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).ok();
         let user = user.map_or_else(|| Some(DEFAULT_USER.to_owned()), text);
-        let wrong = || Reply::Error(WRONGPASS.to_owned());
         let (user, password) = user.zip(text(password)).ok_or_else(wrong)?;
 
         let token = match token_of(&user, &password) {
