@@ -220,6 +220,11 @@ impl Operation {
     fn on_read(&self, record: Option<Record>, context: &Context) -> Result<Effect, Reply> {
         let record = record.as_ref();
         let unchanged = record.map_or(Condition::Absent, |it| Condition::Version(it.version));
+        // A `touch` over HTTP changes the expiry, but keeps the version.
+        let untouched = match context.level >= Level::REDIS_TRANSACTIONS {
+            true => Condition::unchanged_since(record.map(Record::head)),
+            false => unchanged,
+        };
         let expires_at_ms = record.and_then(|record| record.expires_at_ms);
         let needs_string = self.writes_string() || matches!(self.kind, OperationKind::Increment(_));
         if needs_string && record.is_some_and(is_hash) {
@@ -280,10 +285,10 @@ impl Operation {
             OperationKind::Expire(expiry, rule)
                 if record.is_some() && rule.allows(expires_at_ms, *expiry) =>
             {
-                Effect::Write(self.expire(*expiry, unchanged, context))
+                Effect::Write(self.expire(*expiry, untouched, context))
             }
             OperationKind::Persist if expires_at_ms.is_some() => {
-                Effect::Write(self.expire(Expiry::Never, unchanged, context))
+                Effect::Write(self.expire(Expiry::Never, untouched, context))
             }
             OperationKind::Expire(_, _)
             | OperationKind::Persist

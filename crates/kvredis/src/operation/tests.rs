@@ -259,6 +259,25 @@ fn an_operation_restarts_after_a_conflicting_write() {
     assert_eq!(store.run("ttl a"), Reply::Number(10));
 }
 
+#[test]
+fn a_conditional_expire_notices_a_touch_that_keeps_the_version() {
+    let mut store = Store::new();
+    store.run("set a 1 ex 10");
+    let action = Action::Touch { lifetime: Lifetime::Millis(500_000) };
+    let touch =
+        Write { key: "a".into(), action, condition: Condition::Always, idempotency_key: None };
+    let mut touch = Some(Command::Write(touch));
+
+    let reply = store.run_with("expire a 100 gt", |store| {
+        if let Some(touch) = touch.take() {
+            let _ = store.rows.apply(&mut store.state, touch);
+        }
+    });
+
+    assert_eq!(reply, Reply::Number(0));
+    assert_eq!(store.run("ttl a"), Reply::Number(500));
+}
+
 /// A reference implementation of some commands on a plain map.
 fn model(values: &mut BTreeMap<&'static str, String>, line: &'static str) -> Reply {
     let words: Vec<&'static str> = line.split(' ').collect();
