@@ -39,7 +39,6 @@ pub const NOT_UTF8: &str = "the text is not UTF-8 (Windows-1252, perhaps): save 
 /// A stream of text whose start can be inspected before it is read.
 pub struct Text {
     reader: BufReader<io::Chain<Cursor<Vec<u8>>, Source>>,
-    is_compressed: bool,
 }
 
 type Source = Box<dyn Read + Send>;
@@ -51,8 +50,7 @@ impl Text {
     /// [`ErrorKind::InvalidData`] for an unsupported file type, or an I/O error.
     pub fn new(source: impl Read + Send + 'static) -> io::Result<Self> {
         let mut text = Self::peek(source)?;
-        let is_compressed = text.head().starts_with(GZIP);
-        if is_compressed {
+        if text.head().starts_with(GZIP) {
             text = Self::peek(Gzip(Some(GzDecoder::new(text.reader))))?;
         }
         if let Some((_, reason)) = UNSUPPORTED.iter().find(|it| text.head().starts_with(it.0)) {
@@ -70,7 +68,7 @@ impl Text {
         };
         let mut decoder = DecodeReaderBytesBuilder::new();
         decoder.encoding(encoding).utf8_passthru(true).strip_bom(true);
-        Ok(Self { is_compressed, ..Self::peek(decoder.build(text.reader))? })
+        Self::peek(decoder.build(text.reader))
     }
 
     /// Opens a file with [`Text::new`].
@@ -85,19 +83,13 @@ impl Text {
         let rest: Source =
             if head.len() < HEAD_BYTES { Box::new(io::empty()) } else { Box::new(source) };
         let reader = BufReader::with_capacity(HEAD_BYTES, Cursor::new(head).chain(rest));
-        Ok(Self { reader, is_compressed: false })
+        Ok(Self { reader })
     }
 
     /// Returns the start of the text, regardless of how much has been read.
     #[must_use]
     pub fn head(&self) -> &[u8] {
         self.reader.get_ref().get_ref().0.get_ref()
-    }
-
-    /// Returns whether the source is gzip. Its checksum is verified only at the end of the text.
-    #[must_use]
-    pub fn is_compressed(&self) -> bool {
-        self.is_compressed
     }
 
     /// Returns the reader for the rest of the text.

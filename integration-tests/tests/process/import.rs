@@ -198,9 +198,10 @@ async fn ambiguous_input_stops_the_import_and_names_the_cause() -> anyhow::Resul
 async fn ordinary_files_are_read_exactly() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let flagged = r#"{"key":"a","value":"true","flags":0}"#;
+    let consul = r#"[{"key":"a","flags":7,"value":"ZGIx"}]"#;
     // Each case: the file, the flags, the expected values of the keys a and b, and a part of the
     // output.
-    let cases: [(&str, &[&str], &[&str], &str); 18] = [
+    let cases: [(&str, &[&str], &[&str], &str); 20] = [
         ("key,value\n;note,\n-- note,\na,1\n", &[], &["1"], "skipped 2 comment"),
         ("key, value\n \n\"a\", 1\n  \n  b, 2\n \n", &[], &["1", "2"], ""),
         ("key,value,ttl\na,1,1e+05\n", &[], &["1"], ""),
@@ -221,6 +222,8 @@ async fn ordinary_files_are_read_exactly() -> anyhow::Result<()> {
         ("Name,Setting\na,1\n", &["--key-column", "Name", "--value-column", "Setting"], &["1"], ""),
         ("1,a\n2,b\n", &["--columns", "value,key"], &["1", "2"], ""),
         ("Name,Value\na,1\n", &[], &[], "--key-column"),
+        (consul, &[], &[], "--allow no-flags"),
+        (consul, &["--allow", "no-flags"], &["db1"], "1 key had Consul flags"),
         (flagged, &[], &[], "--value-encoding text"),
         (flagged, &["--value-encoding", "text"], &["true"], ""),
         (r#"{"key":"a","value":"ZGIx","flags":0}"#, &["--value-encoding", "base64"], &["db1"], ""),
@@ -233,12 +236,10 @@ async fn ordinary_files_are_read_exactly() -> anyhow::Result<()> {
         ensure!(found == want && message.contains(part), "{file}: {message} {keys:?}");
         ensure!(output.status.success() != values.is_empty(), "{file}: {message}");
     }
-    for (flags, code) in [(&[][..], 0), (&["--require-keys"], 1)] {
+    for (flags, code) in [(&[][..], 1), (&["--require-keys"], 1), (&["--allow", "partial"], 0)] {
         let output = import_piped(&cluster, flags, b"").await?;
-        ensure!(
-            output.status.code() == Some(code) && stderr(&output).contains("no records"),
-            "{output:?}"
-        );
+        ensure!(output.status.code() == Some(code), "{output:?}");
+        ensure!(stderr(&output).contains("no records") == (code == 1), "{output:?}");
     }
     cluster.finish()
 }
@@ -260,8 +261,12 @@ async fn a_batch_file_is_validated_up_front_and_accepted_in_every_format() -> an
     let failing = r#"{"op":"put","key":"{v}b","value":"1","if_match":"*"}"#;
     let atomic = format!(r#"{{"ops": [{}, {failing}], "atomic": true}}"#, ops[0]);
     let counts = "{\"op\":\"incr\",\"key\":\"n\",\"by\":2.0,\"ttl\":\"1h\"}\n".repeat(2500);
-    let late =
-        [r#"{"op":"fly"}"#, r#"{"op":"put","key":"b"}"#, r#"{"op":"incr","key":"b","ttl":0}"#];
+    let late = [
+        r#"{"op":"fly"}"#,
+        r#"{"op":"delete","key":"n","if_match":null}"#,
+        r#"{"op":"put","key":"b"}"#,
+        r#"{"op":"incr","key":"b","ttl":0}"#,
+    ];
     for op in late {
         let output = run(&cluster, &["batch"], format!("{counts}{op}").as_bytes()).await?;
         ensure!(
@@ -283,7 +288,7 @@ async fn a_batch_file_is_validated_up_front_and_accepted_in_every_format() -> an
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_corrupt_gzip_stream_is_not_resumed() -> anyhow::Result<()> {
+async fn a_corrupt_gzip_stream_writes_nothing() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions { nodes: 1, ..ClusterOptions::default() }).await?;
     let line = |number| json!({"key": format!("k{number}"), "value": "v".repeat(100)});
     let plain = tempfile::NamedTempFile::new()?;
@@ -294,7 +299,8 @@ async fn a_corrupt_gzip_stream_is_not_resumed() -> anyhow::Result<()> {
     packed[checksum_offset] ^= 1;
 
     let message = stderr(&import_piped(&cluster, &[], &packed).await?);
-    ensure!(message.contains("may be wrong") && !message.contains("resume"), "{message}");
+    ensure!(message.contains("0 keys were written") && !message.contains("resume"), "{message}");
+    ensure!(take_keys(&cluster).await?.is_empty());
     cluster.finish()
 }
 

@@ -6,6 +6,8 @@
 mod columns;
 mod file;
 mod json;
+mod losses;
+mod pipe;
 mod record;
 mod redis;
 mod sink;
@@ -18,6 +20,7 @@ use kvapi::{Client, ClientError, Outcome, bulk};
 use kvinput::quoted;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
+use self::losses::Loss;
 use self::sink::{Chunk, ReadProgress, Sink};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
@@ -41,11 +44,13 @@ pub struct Args {
     /// Comma-separated fields or columns to ignore.
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = trimmed)]
     ignore_fields: Vec<String>,
-    /// TTL for etcd keys that have a lease [default: they do not expire].
+    /// TTL for the keys that have an etcd lease or a Consul session, whose end no export has.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     lease_ttl: Option<Duration>,
-    /// Fail with exit code 1 if there are no keys to import, as when the previous command of a
-    /// pipeline has failed.
+    /// Comma-separated losses to accept. Any other loss stops the import.
+    #[arg(long, value_name = "LOSSES", value_delimiter = ',')]
+    allow: Vec<Loss>,
+    /// Fail with exit code 1 if there are no keys to import. An empty pipe fails even without this flag.
     #[arg(long)]
     require_keys: bool,
     /// Import only the Redis keys that match this glob pattern, such as 'app:*'.
@@ -122,7 +127,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         let clock = (!is_dry).then(|| sink::LazyClock::new(read_clock));
         let mut sink = Sink::new(sender, clock);
         let read = match url {
-            Some(url) => redis::read(&url, args.pattern.as_deref(), &mut sink),
+            Some(url) => redis::read(&url, &args, &mut sink),
             None => file::read(&args, &mut sink),
         };
         // The receiver is dropped after a failed write.
@@ -146,7 +151,6 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         let (mut tally, read) = ended.await.expect("the reader does not panic");
         tally.over_limits += done.over_limits.get();
         done.line.set(tally.invalid_line.unwrap_or(done.line.get()));
-        done.is_unverified.set(tally.is_unverified);
         read.map(|()| tally)
     };
 
@@ -198,9 +202,6 @@ pub fn count_keys(arguments: &[&str]) -> Option<usize> {
     Some(chunks.map(|chunk| chunk.ops.len()).sum())
 }
 
-const UNVERIFIED: &str = "their keys and values may be wrong, because the gzip checksum was not \
-    verified: import an intact file from its first line";
-
 /// Progress of the writes.
 #[derive(Default)]
 struct Written {
@@ -209,8 +210,6 @@ struct Written {
     over_limits: Cell<u64>,
     /// All records before this line are written. The line itself may have more records.
     line: Cell<u64>,
-    /// Whether reading failed before the input's checksum was verified.
-    is_unverified: Cell<bool>,
 }
 
 impl Written {
@@ -229,11 +228,7 @@ impl Written {
             (1, _) => "1 key was written before that".to_owned(),
             _ => format!("{keys} keys were written before that"),
         };
-        let resume = if keys > 0 && self.is_unverified.get() {
-            Some(UNVERIFIED.to_owned())
-        } else {
-            (keys > 0 && line > 1).then(|| format!("resume with --from-line {line}"))
-        };
+        let resume = (keys > 0 && line > 1).then(|| format!("resume with --from-line {line}"));
         let parts = [failure.hint.clone(), Some(written), resume].into_iter().flatten();
         failure.with_hint(parts.collect::<Vec<_>>().join("; "))
     }

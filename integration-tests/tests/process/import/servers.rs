@@ -11,7 +11,7 @@ use kvapi::moment::now_ms;
 use serde_json::json;
 use tokio::process::{Child, Command};
 
-use super::{run, stderr, take_keys};
+use super::{import_piped, run, stderr, take_keys};
 
 pub fn start(binary: &str, arguments: &[&str]) -> anyhow::Result<Child> {
     let mut command = Command::new(binary);
@@ -54,7 +54,13 @@ async fn strings_and_hashes_are_copied_from_redis_with_their_expiry() -> anyhow:
         "{denied:?}"
     );
     let url = format!("redis://:s3cret@{address}");
-    let message = stderr(&kvctl(&cluster, &["import", &url]).await?);
+    let stopped = kvctl(&cluster, &["import", &url]).await?;
+    ensure!(
+        stopped.status.code() == Some(1) && stderr(&stopped).contains("1 key of type list"),
+        "{stopped:?}"
+    );
+    ensure!(take_keys(&cluster).await?.is_empty());
+    let message = stderr(&kvctl(&cluster, &["import", "--allow", "other-types", &url]).await?);
     let counts = "2503 keys imported; skipped 1 key of type list; skipped 1 key of type set\n";
     ensure!(message.ends_with(counts) && message.contains("database 3 also has keys"), "{message}");
     let keys = take_keys(&cluster).await?;
@@ -113,7 +119,14 @@ async fn the_output_of_etcdctl_is_imported() -> anyhow::Result<()> {
     etcdctl(&["put", "/lock", "me", "--lease", lease]).await?;
     let export = etcdctl(&["get", "--prefix", "", "-w", "json"]).await?;
 
-    let message = stderr(&run(&cluster, &["import", "--dry-run"], export.as_bytes()).await?);
+    let stopped = import_piped(&cluster, &[], export.as_bytes()).await?;
+    ensure!(
+        stopped.status.code() == Some(2) && stderr(&stopped).contains("\"/lock\" has a lease"),
+        "{stopped:?}"
+    );
+    ensure!(take_keys(&cluster).await?.is_empty());
+    let permanent = ["import", "--dry-run", "--allow", "no-expiry"];
+    let message = stderr(&run(&cluster, &permanent, export.as_bytes()).await?);
     ensure!(message.contains("1 key had a lease") && message.contains("3 keys"), "{message}");
     run(&cluster, &["import", "--lease-ttl", "1h"], export.as_bytes()).await?;
     let keys = take_keys(&cluster).await?;
@@ -127,9 +140,13 @@ async fn the_output_of_etcdctl_is_imported() -> anyhow::Result<()> {
     );
     ensure!(take_keys(&cluster).await?.is_empty());
     let truncated = etcdctl(&["get", "--prefix", "", "--limit", "1", "-w", "json"]).await?;
-    ensure!(
-        stderr(&run(&cluster, &["import"], truncated.as_bytes()).await?)
-            .contains("without --limit")
-    );
+    for (flags, code, keys) in [(&[][..], 2, 0), (&["--allow", "partial"], 0, 1)] {
+        let output = import_piped(&cluster, flags, truncated.as_bytes()).await?;
+        ensure!(
+            output.status.code() == Some(code) && stderr(&output).contains("without --limit"),
+            "{output:?}"
+        );
+        ensure!(take_keys(&cluster).await?.len() == keys);
+    }
     cluster.finish()
 }

@@ -135,7 +135,7 @@ async fn evictions_during_an_import_are_reported() -> anyhow::Result<()> {
         imported = source.import(&cluster, "", &[]) => imported?,
         failed = writes => return failed,
     };
-    ensure!(code == Some(0) && message.contains("warning: Redis evicted "), "{message}");
+    ensure!(code == Some(1) && message.contains("Redis evicted "), "{message}");
     cluster.finish()
 }
 
@@ -150,9 +150,14 @@ async fn a_cluster_node_is_recognised_without_info() -> anyhow::Result<()> {
         source.redis.expect("SET a 1 -> +OK").await.map_err(|error| error.to_string())
     })
     .await?;
-    let (code, message) = source.import(&cluster, "reader:word@", &[]).await?;
-    ensure!(code == Some(0) && message.contains("one node of a Redis Cluster"), "{message}");
-    ensure!(take_keys(&cluster).await?.len() == 1);
+    for (flags, expected, keys) in [(&[][..], 1, 0), (&["--allow", "partial"], 0, 1)] {
+        let (code, message) = source.import(&cluster, "reader:word@", flags).await?;
+        ensure!(
+            code == Some(expected) && message.contains("one node of a Redis Cluster"),
+            "{message}"
+        );
+        ensure!(take_keys(&cluster).await?.len() == keys);
+    }
     cluster.finish()
 }
 

@@ -5,12 +5,14 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::fd::AsFd;
 
 use kvapi::Ttl;
-use kvinput::Error;
 use kvinput::text::{Counted, ReadBytes, Text};
+use kvinput::{Error, quoted};
 
 use super::Args;
 use super::columns::Table;
 use super::json::Json;
+use super::losses::Loss;
+use super::pipe::Input;
 use super::record::{Record, Role};
 use super::sink::{Entry, ReadProgress, Sink};
 use crate::exit::Failure;
@@ -36,7 +38,8 @@ impl<E: Into<Error>> From<E> for Stop {
     }
 }
 
-/// Reads the input file into `sink`. A regular file is validated in full first.
+/// Reads the input file into `sink`. A regular file is validated in full first, and so are
+/// [some pipes](super::pipe).
 pub fn read(args: &Args, sink: &mut Sink) -> Result<(), Failure> {
     check_and_read(args, sink).map_err(|stop| match stop {
         Stop::Input(error) => {
@@ -51,24 +54,33 @@ pub fn read(args: &Args, sink: &mut Sink) -> Result<(), Failure> {
 
 fn check_and_read(args: &Args, sink: &mut Sink) -> Result<(), Stop> {
     let is_stdin = args.file.as_os_str() == "-";
-    let mut file = match is_stdin {
+    let file = match is_stdin {
         true => File::from(io::stdin().as_fd().try_clone_to_owned()?),
         false => File::open(&args.file)?,
     };
-    let length = Some(file.metadata()?).filter(|it| it.is_file()).map(|it| it.len());
-    if let Some(length) = length.filter(|_| !args.dry_run) {
-        if length >= LARGE_BYTES {
-            output::note("checking the file before writing anything");
+    let is_pipe = !file.metadata()?.is_file();
+
+    let count = match Input::of(file)? {
+        Input::Stream(stream) => read_records(stream, 0, args, sink)?,
+        Input::File(mut file) => {
+            let length = file.metadata()?.len();
+            if !args.dry_run {
+                if length >= LARGE_BYTES {
+                    output::note("checking the file before writing anything");
+                }
+                let start = file.stream_position()?;
+                read_records(file.try_clone()?, length, args, &mut Sink::default())?;
+                file.seek(SeekFrom::Start(start))?;
+            }
+            read_records(file, length, args, sink)?
         }
-        let start = file.stream_position()?;
-        read_records(file.try_clone()?, length, args, &mut Sink::default())?;
-        file.seek(SeekFrom::Start(start))?;
-    }
-    let count = read_records(file, length.unwrap_or(0), args, sink)?;
+    };
+
     if count == 0 && args.from_line > 1 {
         sink.warn(format!("there is no record from line {} on", args.from_line));
-    } else if count == 0 && (is_stdin || length.is_none()) {
-        sink.warn("the input has no records: has the command that writes it failed?");
+    } else if count == 0 && is_pipe {
+        let message = "the input has no records: has the command that writes it failed?";
+        Loss::Partial.require(args, message).map_err(Stop::Other)?;
     }
     Ok(())
 }
@@ -87,7 +99,6 @@ fn read_records(
 
     let read = ReadBytes::default();
     let text = Text::new(Counted(source, read.clone()))?;
-    sink.tally.is_unverified = text.is_compressed();
     let mut records = Records::new(text, args, sink)?;
     let mut count = 0;
     let mut looks_encoded = true;
@@ -105,12 +116,29 @@ fn read_records(
         }
 
         let is_leased = record.is_set(Role::Lease) || record.is_set(Role::Session);
-        sink.tally.leased += u64::from(is_leased && lease_ttl.is_none());
-        sink.tally.flagged += u64::from(record.is_set(Role::Flags));
-
+        let has_flags = record.is_set(Role::Flags);
         let is_key_only = record.is_etcd_key_only();
         let mut entry = record.into_entry(args.values).map_err(|reason| Error::at(line, reason))?;
         entry.ttl = entry.ttl.or(lease_ttl.filter(|_| is_leased));
+
+        let loses_lease = is_leased && entry.ttl.is_none();
+        sink.tally.leased += u64::from(loses_lease);
+        sink.tally.flagged += u64::from(has_flags);
+        let losses = [
+            (
+                loses_lease,
+                Loss::NoExpiry,
+                "a lease or session, but would never expire: set a TTL with --lease-ttl, or",
+            ),
+            (has_flags, Loss::NoFlags, "Consul flags, which cannot be stored: to drop them,"),
+        ];
+        for (is_lost, loss, what) in losses {
+            if is_lost && !loss.is_allowed(args) {
+                let reason =
+                    format!("the key {} has {what} pass {}", quoted(&entry.key), loss.flag());
+                return Err(Error::at(line, reason).into());
+            }
+        }
         sink.progress = ReadProgress { position: read.get(), total: length };
 
         if let Some(held) = held.as_mut().filter(|_| is_key_only) {
@@ -122,7 +150,6 @@ fn read_records(
             sink.put(entry, line).map_err(Stop::Other)?;
         }
     }
-    sink.tally.is_unverified = false;
 
     if held.is_some_and(|held| !held.entries.is_empty()) {
         return Err(io::Error::other(KEYS_ONLY).into());

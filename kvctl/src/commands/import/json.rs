@@ -6,6 +6,7 @@ use kvinput::text::Text;
 use kvinput::{Error, quoted};
 use serde_json::value::RawValue;
 
+use super::losses::Loss;
 use super::record::{Record, Role, normalize, unknown};
 use super::sink::Sink;
 use super::{Args, Encoding};
@@ -57,10 +58,13 @@ impl Json {
             let Some(item) = self.items.read()? else { return Ok(None) };
             match item.field {
                 Some("more") if item.text == "true" => {
-                    sink.warn("etcd has more keys than this export: export without --limit");
+                    let reason = "etcd has more keys than this export: export without --limit";
+                    note_partial(item.line, reason, args, sink)?;
                 }
                 Some("count") if self.count == 0 && item.text.trim() != "0" => {
-                    sink.warn("the export counts keys, but has none: export without --count-only");
+                    let reason =
+                        "the export counts keys, but has none: export without --count-only";
+                    note_partial(item.line, reason, args, sink)?;
                 }
                 Some(_) => {}
                 None => {
@@ -171,6 +175,15 @@ impl Json {
             Some(_) | None => Ok(false),
         }
     }
+}
+
+/// Rejects an export that lacks keys, or warns if that is allowed.
+fn note_partial(line: u64, reason: &str, args: &Args, sink: &mut Sink) -> Result<(), Error> {
+    if !Loss::Partial.is_allowed(args) {
+        return Err(Error::at(line, format!("{reason}, or pass {}", Loss::Partial.flag())));
+    }
+    sink.warn(reason);
+    Ok(())
 }
 
 /// Returns the contents of a string, the JSON text of any other value, or `None` for null.

@@ -10,9 +10,11 @@ use redis::{Client, Connection, ConnectionInfo, ErrorKind, IntoConnectionInfo, R
 
 use self::server::Server;
 use self::source::{Source, Stop};
+use super::Args;
+use super::losses::Loss;
 use super::sink::Sink;
 use crate::exit::{Exit, Failure};
-use crate::output;
+use crate::output::{self, count};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -23,7 +25,8 @@ pub fn is_url(text: &str) -> bool {
 
 /// Reads the database at `url` into `sink`. Messages must not include the URL, which may contain a
 /// password.
-pub fn read(url: &str, pattern: Option<&str>, sink: &mut Sink) -> Result<(), Failure> {
+pub fn read(url: &str, args: &Args, sink: &mut Sink) -> Result<(), Failure> {
+    let pattern = args.pattern.as_deref();
     let invalid = |error| Failure::usage(format!("invalid Redis URL: {error}"));
     if !url.starts_with("redis+") && url.contains(['?', '&']) && url.contains("db=") {
         return Err(Failure::usage(
@@ -50,23 +53,50 @@ pub fn read(url: &str, pattern: Option<&str>, sink: &mut Sink) -> Result<(), Fai
     sink.progress.total = keys.filter(|_| pattern.is_none()).unwrap_or(0);
     server.require_synced(&address, keys)?;
     sink.tally.notes.extend(server.warnings(database));
+    for (loss, message) in server.losses(database) {
+        loss.require(args, message)?;
+        sink.warn(message);
+    }
 
-    let mut source = Source::new(redis, database);
-    let read = source.copy_all(pattern, sink).map_err(|stop| match stop {
+    let stopped = |stop| match stop {
         Stop::Redis(error) => failed(error),
         Stop::Other(failure) => failure,
-    });
-
-    match (server.evicted_since(source.connection()), read) {
-        (Some(warning), Ok(())) => sink.warn(warning),
-        // The command prints its warnings only after a complete read.
-        (Some(warning), Err(failure)) => {
-            output::note(&format!("warning: {warning}"));
-            return Err(failure);
-        }
-        (None, read) => read?,
+    };
+    let mut source = Source::new(redis, database);
+    if !Loss::OtherTypes.is_allowed(args) {
+        let mut trial = Sink::default();
+        source.count_other_types(pattern, &mut trial).map_err(stopped)?;
+        check_types(&trial, args)?;
     }
-    Ok(())
+
+    let read = source.copy_all(pattern, sink).map_err(stopped);
+    let evicted = server.evicted_since(source.connection());
+    if let (Some(warning), Err(_)) = (&evicted, &read) {
+        // The command prints its warnings only after a complete read.
+        output::note(&format!("warning: {warning}"));
+    }
+    read?;
+
+    if let Some(message) = evicted {
+        Loss::Partial.require(args, &message)?;
+        sink.warn(message);
+    }
+    // A client may have created such keys during the import.
+    check_types(sink, args)
+}
+
+/// Fails if the scan has found keys that ringkv cannot hold.
+fn check_types(sink: &Sink, args: &Args) -> Result<(), Failure> {
+    let describe =
+        |(name, keys): (&String, &u64)| format!("{} of type {name}", count(*keys, "key"));
+    let found: Vec<String> = sink.tally.other_types.iter().map(describe).collect();
+    if found.is_empty() {
+        return Ok(());
+    }
+
+    let message =
+        format!("only strings and hashes can be imported, but Redis has {}", found.join(", "));
+    Loss::OtherTypes.require(args, &message)
 }
 
 fn connect(info: ConnectionInfo) -> Result<Connection, RedisError> {

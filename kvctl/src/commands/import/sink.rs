@@ -81,18 +81,14 @@ pub struct Tally {
     pub flagged: u64,
     /// The line of the record that ended the import.
     pub invalid_line: Option<u64>,
-    /// Whether records were read from gzip data whose checksum is not verified.
-    pub is_unverified: bool,
     /// Other warnings.
     pub notes: BTreeSet<String>,
 }
 
 impl Tally {
     pub fn warnings(&self) -> Vec<String> {
-        let leased = format!(
-            "{} had a lease or session, but will not expire: pass --lease-ttl to set a TTL",
-            count(self.leased, "key")
-        );
+        let leased =
+            format!("{} had a lease or session, but will not expire", count(self.leased, "key"));
         let flagged =
             format!("{} had Consul flags, which are not stored", count(self.flagged, "key"));
         let counted = [(self.leased, leased), (self.flagged, flagged)].into_iter();

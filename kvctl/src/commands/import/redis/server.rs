@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use kvredis::Database;
 use redis::{Connection, InfoDict, Value, cmd};
 
+use crate::commands::import::losses::Loss;
 use crate::exit::{Exit, Failure};
 use crate::output::count;
 
@@ -35,13 +36,18 @@ impl Server {
         Self { info: None, is_cluster, is_replica: has_field("role", "replica") }
     }
 
-    /// The number of keys in a database, from a line such as `db0:keys=5,expires=0`.
+    /// The number of keys in a database.
     pub fn keys(&self, database: Database) -> Option<u64> {
+        self.keyspace(database, "keys=")
+    }
+
+    /// A number from a line such as `db0:keys=5,expires=0`.
+    fn keyspace(&self, database: Database, prefix: &str) -> Option<u64> {
         let Some(line) = self.info.as_ref()?.get::<String>(&format!("db{}", database.number()))
         else {
             return Some(0);
         };
-        line.split(',').find_map(|field| field.strip_prefix("keys=")?.parse().ok())
+        line.split(',').find_map(|field| field.strip_prefix(prefix)?.parse().ok())
     }
 
     /// Rejects a replica that has not received its primary's keys.
@@ -64,13 +70,37 @@ impl Server {
             .with_hint("import from the primary, or wait until the replica has synced"))
     }
 
+    /// Returns what an import of this database is known to lose.
+    pub fn losses(&self, database: Database) -> impl Iterator<Item = (Loss, &'static str)> {
+        let is_disconnected = self.is_replica && self.info.as_ref().is_some_and(is_link_down);
+        // Redis and Valkey have different names for the hashes with expiring fields.
+        let has_expiring_fields = ["subexpiry=", "keys_with_volatile_items="]
+            .into_iter()
+            .any(|field| self.keyspace(database, field) > Some(0));
+
+        let losses = [
+            (
+                self.is_cluster,
+                Loss::Partial,
+                "this is one node of a Redis Cluster, so you must import from each primary",
+            ),
+            (
+                is_disconnected,
+                Loss::Partial,
+                "this replica is disconnected from its primary, so it may lack recent writes",
+            ),
+            (
+                has_expiring_fields,
+                Loss::NoExpiry,
+                "some hash fields have a TTL, but never expire in ringkv",
+            ),
+        ];
+        losses.into_iter().filter_map(|(applies, loss, message)| applies.then_some((loss, message)))
+    }
+
     /// Warnings about keys that this connection does not see.
     pub fn warnings(&self, own: Database) -> Vec<String> {
         let mut warnings = Vec::new();
-        if self.is_cluster {
-            warnings
-                .push("this is one node of a Redis Cluster: import from each primary".to_owned());
-        }
         let Some(info) = &self.info else {
             let replica = if self.is_replica { "whether this replica has synced, " } else { "" };
             warnings.push(format!(
@@ -78,12 +108,6 @@ impl Server {
             ));
             return warnings;
         };
-        if self.is_replica && is_link_down(info) {
-            warnings.push(
-                "this replica is disconnected from its primary, so it may lack recent writes"
-                    .to_owned(),
-            );
-        }
         let numbers = info.keys().filter_map(|name| name.strip_prefix("db")?.parse::<u64>().ok());
         let others = numbers.filter(|number| *number != u64::from(own.number()));
         warnings.extend(others.map(|it| {

@@ -105,6 +105,26 @@ impl Source {
     }
 
     pub fn copy_all(&mut self, pattern: Option<&str>, sink: &mut Sink) -> Result<(), Stop> {
+        self.scan(pattern, |source, keys| {
+            sink.progress.position += keys.len() as u64;
+            source.copy(keys, sink)
+        })
+    }
+
+    /// Counts the keys that are neither strings nor hashes, without reading any value.
+    pub fn count_other_types(
+        &mut self,
+        pattern: Option<&str>,
+        sink: &mut Sink,
+    ) -> Result<(), Stop> {
+        self.scan(pattern, |source, keys| source.classify(keys, sink).map(drop))
+    }
+
+    fn scan(
+        &mut self,
+        pattern: Option<&str>,
+        mut on_page: impl FnMut(&mut Self, Vec<Vec<u8>>) -> Result<(), Stop>,
+    ) -> Result<(), Stop> {
         let mut cursor = 0_u64;
         let mut reports_memory = true;
         let mut longest_key = None;
@@ -130,8 +150,7 @@ impl Source {
             longest_key =
                 longest_key.max(longest_in_page.map(|length| length.min(kvapi::KEY_BYTES_MAX)));
 
-            sink.progress.position += keys.len() as u64;
-            self.copy(keys, sink)?;
+            on_page(self, keys)?;
 
             if next == 0 {
                 return Ok(());
