@@ -408,7 +408,7 @@ async fn an_offline_backup_of_nodes_killed_under_transfers_has_the_right_total()
     let total = total(&restored).await?;
     ensure!(total == TOTAL, "the total is {total}, not {TOTAL}");
 
-    let (_, minority) = offline_backup::backup(&directories[..1], &[])?;
+    let (_, minority) = offline_backup::backup(&directories[..1], &["--partial".as_ref()])?;
     ensure!(stderr(&minority).contains("may split transactions"), "{minority:?}");
     restored.finish().and(cluster.finish())
 }

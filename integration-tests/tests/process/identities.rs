@@ -247,7 +247,7 @@ async fn a_node_from_a_later_snapshot_serves_nothing_of_the_lost_writes() -> any
     ensure!(checked.status.code() == Some(1), "{checked:?}");
 
     cluster.node(2).kill()?;
-    let saved = backup(&[cluster.node(2).data_dir.clone()], &[])?;
+    let saved = backup(&[cluster.node(2).data_dir.clone()], &["--partial".as_ref()])?;
     let restored = restored(&saved).await?;
     ensure!(count(&restored, "lost").await? == KEYS);
     cluster.node(2).start()?;
@@ -281,7 +281,7 @@ async fn an_offline_backup_takes_one_history_of_a_restored_cluster() -> anyhow::
     let directories: Vec<_> = cluster.nodes().iter().map(|node| node.data_dir.clone()).collect();
     let (_, mixed) = backup(&directories, &[])?;
     ensure!(mixed.status.code() == Some(20), "{mixed:?}");
-    let (_, alone) = backup(&directories[2..], &[])?;
+    let (_, alone) = backup(&directories[2..], &["--partial".as_ref()])?;
     let printed = String::from_utf8_lossy(&alone.stderr);
     ensure!(printed.contains("partitions 0, 1, 2, 3 were set aside"), "{printed}");
     for (node, value) in [(0, "new"), (2, "lost")] {

@@ -96,7 +96,9 @@ async fn the_most_advanced_replica_is_taken_and_a_recovery_makes_another_history
     let created = backup(&all[..2], &[])?;
     ensure!(stderr(&created.1).is_empty(), "{:?}", created.1);
     check_restores(&created, "new", KEYS).await?;
-    let created = backup(&all[..1], &[])?;
+    let (target, minority) = backup(&all[..1], &[])?;
+    ensure!(minority.status.code() == Some(19) && files(target.path())?.is_empty(), "{minority:?}");
+    let created = backup(&all[..1], &["--partial".as_ref()])?;
     ensure!(stderr(&created.1).contains("newest writes may be missing"), "{:?}", created.1);
 
     cluster.node(0).start()?;
@@ -124,7 +126,7 @@ async fn corruption_is_reported_and_other_replicas_are_used_instead() -> anyhow:
 
     let (log, bytes) = largest(&all[0], "log")?;
     log.write_all_at(b"rot", bytes / 2)?;
-    let created = backup(&all[..1], &[])?;
+    let created = backup(&all[..1], &["--partial".as_ref()])?;
     ensure!(stderr(&created.1).contains("may lack writes"), "{:?}", created.1);
     let partly = restored(&created).await?;
     let (old, new) = (count(&partly, "old").await?, count(&partly, "new").await?);

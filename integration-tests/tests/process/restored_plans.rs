@@ -84,7 +84,8 @@ async fn the_end_of_a_grace_period_deletes_no_write_that_only_the_drained_node_h
     wait_alarm(&cluster, 1, "history-differs", "partitions 0, 1, 2, 3").await?;
 
     cluster.node(0).kill()?;
-    let restored = restored(&backup(&[cluster.node(0).data_dir.clone()], &[])?).await?;
+    let restored =
+        restored(&backup(&[cluster.node(0).data_dir.clone()], &["--partial".as_ref()])?).await?;
     ensure!(count(&restored, "lost").await? == KEYS);
     cluster.node(0).start()?;
     repair_after_restart(&cluster, 1, "n1").await?;

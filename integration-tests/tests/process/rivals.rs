@@ -59,7 +59,9 @@ async fn a_recovery_on_a_replaced_node_deletes_nothing_of_its_successor() -> any
     let checked = kvctl_ok(&cluster, &["check"]).await.map_err(|error| format!("{error:#}"));
     let has_failed = |line: &str| line.contains("FAIL") && line.contains("data-left-out");
     ensure!(checked.as_ref().is_err_and(|it| it.lines().any(has_failed)), "{checked:?}");
-    let saved = restored(&backup(std::slice::from_ref(&successor_node.data_dir), &[])?).await?;
+    let saved =
+        restored(&backup(std::slice::from_ref(&successor_node.data_dir), &["--partial".as_ref()])?)
+            .await?;
     ensure!(count(&saved, "new").await? == KEYS);
 
     unfence(successor_node)?;

@@ -39,7 +39,7 @@ pub(super) struct Args {
     /// If the directories have different histories, use the history of this one
     #[arg(long, value_name = "DATA_DIR")]
     history_of: Option<PathBuf>,
-    /// Write the backup even if partitions are missing or damaged
+    /// Write the backup even if partitions are missing or damaged, or may lack their newest writes
     #[arg(long)]
     partial: bool,
 }
@@ -74,6 +74,15 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
     }
     if is_partial && !args.partial {
         return Err(Error::Missing(missing));
+    }
+
+    let is_of_minority =
+        |choice: &Option<Choice<'_>>| choice.as_ref().is_some_and(|it| it.is_of_minority);
+    let minorities: Vec<u32> =
+        choices.iter().filter(|(_, it)| is_of_minority(it)).map(|(it, _)| it.get()).collect();
+    // The other replicas of a chosen history are usually those that the operator has given up.
+    if !minorities.is_empty() && !args.partial && args.history_of.is_none() {
+        return Err(Error::Minority(list(&minorities)));
     }
 
     let is_set_aside = |choice: &Option<Choice<'_>>| {

@@ -51,6 +51,8 @@ pub(super) struct Choice<'a> {
     pub replay: Replay<'a>,
     /// Whether a missing or corrupt replica may have had newer writes.
     pub may_be_old: bool,
+    /// Whether the directories hold only a minority of the voters.
+    pub is_of_minority: bool,
     /// Whether all of its records can be read.
     pub is_readable: bool,
     /// Whether damage has hidden writes that no directory supplies.
@@ -208,7 +210,8 @@ impl<'a> History<'a> {
         }
 
         let may_be_old = log.end != End::Certain || !is_at_end || !is_readable;
-        Some(Choice { replay, may_be_old, is_readable, has_gap })
+        let is_of_minority = log.end == End::OfMinority;
+        Some(Choice { replay, may_be_old, is_of_minority, is_readable, has_gap })
     }
 }
 

@@ -35,6 +35,11 @@ pub(crate) enum Error {
     NoData,
     #[error("keys are missing from {0}: add directories, or pass --partial to back up the rest")]
     Missing(String),
+    #[error(
+        "the directories hold only a minority of the replicas of {0}, so the newest writes may be \
+         missing: add directories, or pass --partial"
+    )]
+    Minority(String),
     #[error("the directories have different histories: choose one with --history-of DATA_DIR")]
     DivergentHistories,
     #[error(

@@ -44,7 +44,7 @@ pub(super) fn run(Args { directory, discard, yes }: &Args) -> Result<(), Error> 
     }
     if !discard && !starts.decisions.keep(&fence, &mut starts.lineage, clock::wall_ms()) {
         return usage(
-            "That recovery cannot be overruled. Save the keys with `kvnode backup`, then pass --discard",
+            "That recovery cannot be overruled. Save the keys with `kvnode backup --partial`, then pass --discard",
         );
     }
 

@@ -58,7 +58,9 @@ impl Failure {
                 offline::Error::NotADataDirectory(_) => 13,
                 offline::Error::Write(..) => 1,
                 offline::Error::Change(..) => 16,
-                offline::Error::NoData | offline::Error::Missing(_) => 19,
+                offline::Error::NoData
+                | offline::Error::Missing(_)
+                | offline::Error::Minority(_) => 19,
                 offline::Error::DivergentHistories | offline::Error::AmbiguousHistory(_) => 20,
             },
         }
