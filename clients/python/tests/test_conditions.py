@@ -1,4 +1,4 @@
-"""Conditions of all writes, and the warning about `if_version=None`."""
+"""Conditions of all writes, and the rejection of `if_version=None`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ from ringkv import (
     Incr,
     Put,
     Touch,
-    UnconditionalWriteWarning,
 )
 
 # The arguments after the key.
@@ -95,34 +94,30 @@ def test_every_write_takes_every_condition(
 
 @pytest.mark.parametrize("style", STYLES)
 @pytest.mark.parametrize("kind", WRITES)
-def test_an_explicit_none_warns_and_still_writes(
+def test_an_explicit_none_is_rejected(
     style: str, kind: Any, client: Client, cluster: Cluster
 ) -> None:
     key = f"none/{style}/{kind.__name__}"
     client.put(key, "1")
     before = client.get(key)
-    with pytest.warns(UnconditionalWriteWarning, match="ringkv.ABSENT") as caught:
+    with pytest.raises(ValueError, match=r"ringkv\.ABSENT"):
         writer(style, kind, client, cluster)(key, if_version=None)
-    assert [it.filename for it in caught] == [__file__]
-    assert client.get(key) != before
+    assert client.get(key) == before
 
 
-def test_the_warning_names_the_line_that_created_a_task(cluster: Cluster) -> None:
-    async def write() -> None:
-        async with AsyncClient(cluster.endpoints, timeout=20) as client:
-            await asyncio.gather(client.put("none/task", "1", if_version=None))
-
-    with pytest.warns(UnconditionalWriteWarning) as caught:
-        asyncio.run(write())
-    line = write.__code__.co_firstlineno + 2
-    assert [(it.filename, it.lineno) for it in caught] == [(__file__, line)]
+def test_none_is_no_amount(client: Client) -> None:
+    nothing: Any = None
+    with pytest.raises(ValueError, match="by=None"):
+        client.incr("none/amount", nothing)
+    with pytest.raises(ValueError, match="by=None"):
+        client.txn([Incr("none/amount", nothing)])
+    assert client.get("none/amount") is None
 
 
-def test_correct_code_gets_no_warning() -> None:
-    # The test configuration turns warnings into errors.
+def test_none_is_accepted_where_it_drops_no_condition() -> None:
     assert dataclasses.replace(Put("a", "1"), ttl=1).if_version is None
     assert Put("a", "1", if_version=None, if_absent=True) == Put("a", "1", if_absent=True)
-    with pytest.warns(UnconditionalWriteWarning):
+    with pytest.raises(ValueError, match="if_version=None"):
         Check("a", if_version=None)
 
 

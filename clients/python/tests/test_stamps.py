@@ -19,6 +19,7 @@ from stub import stub_node
 from test_batch import PUT, told
 
 from ringkv import AsyncClient, BatchError, Client, Incr, OutcomeUnknownError, Put, UnavailableError
+from ringkv._core import idempotency
 from ringkv._core.batches import batch
 from ringkv._core.call import call
 from ringkv._core.idempotency import Idempotency
@@ -131,6 +132,28 @@ def test_a_key_that_was_sent_without_a_stamp_stays_and_gains_the_stamp() -> None
     put(retry, retry.nodes(), caught.value.idempotency_key)
     assert set(sent(network, "Idempotency-Key")) == set(sent(retry, "Idempotency-Key"))
     assert sent(retry, "KV-Stamp") == [f"{OLD}.7500.60000"]
+
+
+@pytest.mark.parametrize("is_same_machine", [True, False])
+def test_the_key_of_a_client_that_has_reached_no_node_keeps_its_age(
+    is_same_machine: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(idempotency, "local_clocks", lambda: (2**41, 0xC))
+    network = Network([SILENT])
+    with pytest.raises(OutcomeUnknownError) as caught:
+        put(network, network.nodes())
+
+    for age_ms in (10_000, 900_000):
+        clocks = (2**41 + age_ms, 0xC + age_ms if is_same_machine else 7)
+        monkeypatch.setattr(idempotency, "local_clocks", lambda clocks=clocks: clocks)
+        retry = Network([stored(1)])
+        nodes = retry.nodes()
+        nodes.timeline.replace(f"{OLD}.{5000 + age_ms}", retry.time)
+        put(retry, nodes, caught.value.idempotency_key)
+
+        first_attempt = f"{OLD}.5000" if is_same_machine else f"0000000c.{2**41}"
+        assert sent(retry, "KV-Stamp") == [f"{first_attempt}.60000"]
+        assert set(sent(retry, "Idempotency-Key")) == set(sent(network, "Idempotency-Key"))
 
 
 def test_nodes_without_the_time_are_unavailable() -> None:

@@ -1,4 +1,4 @@
-"""Warns about an explicit `if_version=None`, which reads like "absent" but disables the condition.
+"""Rejects an explicit `if_version=None`, which reads like "absent" but disables the condition.
 
 `None` is also the default, so only a wrapper can see whether the caller passed it.
 """
@@ -8,32 +8,28 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, ParamSpec, TypeVar
-
-from .errors import UnconditionalWriteWarning
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 MESSAGE = (
-    "if_version=None disables the condition, so concurrent writes can be lost: "
+    "if_version=None is not a condition: "
     "pass ringkv.ABSENT to require a missing key, or use update(); "
     "for no condition, omit if_version or pass ringkv.UNCONDITIONAL"
 )
 
 
-def warn_on_none(function: Callable[P, T]) -> Callable[P, T]:
+def reject_none(function: Callable[P, T]) -> Callable[P, T]:
     """Decorates a function that has the keyword-only parameter `if_version`."""
 
-    # Not `async`, even for a coroutine function: in a task, the caller's frame is no longer on the stack.
+    # Not `async`, even for a coroutine function, so that the traceback has the line of the call.
     @functools.wraps(function)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-        is_none = kwargs.get("if_version", 0) is None and not kwargs.get("if_absent")
         # `dataclasses.replace` passes every field, including the defaults.
-        if is_none and sys._getframe(1).f_globals.get("__name__") != "dataclasses":
-            warnings.warn(MESSAGE, UnconditionalWriteWarning, stacklevel=2)
+        if is_none(kwargs) and sys._getframe(1).f_globals.get("__name__") != "dataclasses":
+            raise ValueError(MESSAGE)
         return function(*args, **kwargs)
 
     if inspect.iscoroutinefunction(function):
@@ -41,9 +37,14 @@ def warn_on_none(function: Callable[P, T]) -> Callable[P, T]:
     return wrapper
 
 
-def warn_on_none_field(cls: type[T]) -> type[T]:
+def is_none(arguments: Mapping[str, Any]) -> bool:
+    """Whether `if_version=None` is all that these keyword arguments say about a condition."""
+    return arguments.get("if_version", 0) is None and not arguments.get("if_absent")
+
+
+def reject_none_field(cls: type[T]) -> type[T]:
     """Decorates a dataclass that has the keyword-only field `if_version`."""
-    cls.__init__ = warn_on_none(cls.__init__)  # type: ignore[method-assign]
+    cls.__init__ = reject_none(cls.__init__)  # type: ignore[method-assign]
     return cls
 
 

@@ -24,7 +24,7 @@ from ._core.transactions import Transact, txn
 from ._core.updates import Change, Update
 from ._core.watching import Watcher
 from ._core.wire import Answer
-from ._explicit_none import warn_on_none
+from ._explicit_none import reject_none
 from ._settings import Settings
 from ._transport import AsyncTransport
 from .batch import Append, Data, Delete, Incr, Key, Operation, Put, Result, Touch, Ttl
@@ -80,7 +80,7 @@ class AsyncClient:
         timeout = self._timeout if timeout is None else timeout
         return await self._run(head(self._nodes, read_request(key, consistency), timeout))
 
-    @warn_on_none
+    @reject_none
     async def put(
         self,
         key: Key,
@@ -99,7 +99,7 @@ class AsyncClient:
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
         return (await self._write(operation, if_version, idempotency, timeout)).version
 
-    @warn_on_none
+    @reject_none
     async def delete(
         self,
         key: Key,
@@ -113,7 +113,7 @@ class AsyncClient:
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
         await self._write(Delete(key), if_version, idempotency, timeout)
 
-    @warn_on_none
+    @reject_none
     async def incr(
         self,
         key: Key,
@@ -133,7 +133,7 @@ class AsyncClient:
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
         return int((await self._write(operation, if_version, idempotency, timeout)).body)
 
-    @warn_on_none
+    @reject_none
     async def append(
         self,
         key: Key,
@@ -151,7 +151,7 @@ class AsyncClient:
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
         return (await self._write(operation, if_version, idempotency, timeout)).version
 
-    @warn_on_none
+    @reject_none
     async def touch(
         self,
         key: Key,

@@ -6,7 +6,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
 from typing import Literal, TypeAlias
 
-from ._explicit_none import warn_on_none_field
+from ._explicit_none import reject_none_field
 from .conditions import UNCONDITIONAL, Condition
 from .values import Value
 
@@ -30,7 +30,7 @@ class Operation:
     key: Key
 
 
-@warn_on_none_field
+@reject_none_field
 @dataclass(frozen=True)
 class Put(Operation):
     """Stores a value, as `Client.put` does. The result has the `version`."""
@@ -49,7 +49,7 @@ class Get(Operation):
     """Reads a key. The result has the `value`, which is `None` if the key does not exist."""
 
 
-@warn_on_none_field
+@reject_none_field
 @dataclass(frozen=True)
 class Delete(Operation):
     """Deletes a key, as `Client.delete` does."""
@@ -59,7 +59,7 @@ class Delete(Operation):
     if_expires_at: IfExpiresAt = UNCONDITIONAL
 
 
-@warn_on_none_field
+@reject_none_field
 @dataclass(frozen=True)
 class Incr(Operation):
     """Adds to a counter, as `Client.incr` does. The result has the new `number`."""
@@ -74,7 +74,7 @@ class Incr(Operation):
     max: int | None = None
 
 
-@warn_on_none_field
+@reject_none_field
 @dataclass(frozen=True)
 class Append(Operation):
     """Appends to a value, as `Client.append` does. The result has the `version`."""
@@ -87,7 +87,7 @@ class Append(Operation):
     content_type: str | None = None
 
 
-@warn_on_none_field
+@reject_none_field
 @dataclass(frozen=True)
 class Touch(Operation):
     """Changes a key's expiry, as `Client.touch` does. The result has a `version` if the key exists."""
@@ -98,7 +98,7 @@ class Touch(Operation):
     if_expires_at: IfExpiresAt = UNCONDITIONAL
 
 
-@warn_on_none_field
+@reject_none_field
 @dataclass(frozen=True)
 class Check(Operation):
     """Makes a transaction or atomic batch depend on a key that it does not write. Set `if_version` or `if_absent`."""

@@ -23,7 +23,7 @@ from ._core.transactions import Transact, txn
 from ._core.updates import Change, Update
 from ._core.watching import Watcher
 from ._core.wire import Answer
-from ._explicit_none import warn_on_none
+from ._explicit_none import reject_none
 from ._settings import Settings
 from ._transport import Transport
 from .batch import Append, Data, Delete, Incr, Key, Operation, Put, Result, Touch, Ttl
@@ -103,7 +103,7 @@ class Client:
         timeout = self._timeout if timeout is None else timeout
         return self._transport.run(head(self._nodes, read_request(key, consistency), timeout))
 
-    @warn_on_none
+    @reject_none
     def put(
         self,
         key: Key,
@@ -125,7 +125,7 @@ class Client:
             ttl: Time to live, in seconds or as a `timedelta`, or an expiry time as a `datetime`. `"keep"`
                 preserves the current expiry. If `None`, the value does not expire.
             if_version: Write only if the key has this version, or one of up to 16 listed versions. `ABSENT` and
-                `EXISTS` require a missing or an existing key. An explicit `None` is unconditional, and warns.
+                `EXISTS` require a missing or an existing key. An explicit `None` raises `ValueError`.
             if_absent: Write only if the key does not exist.
             content_type: Media type to store with the value.
             idempotency_key: Identifies the write, in 1 to 64 visible ASCII characters. A repeated call with the same
@@ -141,7 +141,7 @@ class Client:
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
         return self._write(operation, if_version, idempotency, timeout).version
 
-    @warn_on_none
+    @reject_none
     def delete(
         self,
         key: Key,
@@ -159,7 +159,7 @@ class Client:
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
         self._write(Delete(key), if_version, idempotency, timeout)
 
-    @warn_on_none
+    @reject_none
     def incr(
         self,
         key: Key,
@@ -196,7 +196,7 @@ class Client:
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
         return int(self._write(operation, if_version, idempotency, timeout).body)
 
-    @warn_on_none
+    @reject_none
     def append(
         self,
         key: Key,
@@ -217,7 +217,7 @@ class Client:
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
         return self._write(operation, if_version, idempotency, timeout).version
 
-    @warn_on_none
+    @reject_none
     def touch(
         self,
         key: Key,

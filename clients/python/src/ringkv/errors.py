@@ -105,4 +105,4 @@ class LockLostError(RingkvError):
 
 
 class UnconditionalWriteWarning(UserWarning):
-    """`if_version=None` was passed explicitly. The write is unconditional: `None` does not mean "absent"."""
+    """Never emitted: `if_version=None` raises `ValueError`. Warning filters may still name this class."""

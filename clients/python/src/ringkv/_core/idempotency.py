@@ -23,12 +23,30 @@ STAMPED_KEY_PATTERN = re.compile(
 )
 # A cluster that checks stamps rejects this one, and reports its time. Any other cluster executes the write.
 UNKNOWN_STAMP = "unknown"
+# A machine's wall clock and monotonic clock agree on the age of a key within this time.
+CLOCK_TOLERANCE_MS = 1000
 
 
 def random_key() -> str:
     """Generates an idempotency key. It starts with the time, so that nodes store their records in order."""
     milliseconds = time.time_ns() // 1_000_000
     return f"{milliseconds % 2**32:08x}{os.urandom(12).hex()}"
+
+
+def local_clocks() -> tuple[int, int]:
+    """The wall clock, and the low bits of the monotonic clock, in milliseconds.
+
+    Until the client knows the cluster's time, these are the time and the timeline in a generated key. A retry on
+    this machine then knows the age of the write. Anywhere else, the key has a stamp that no cluster accepts.
+    """
+    return time.time_ns() // 1_000_000, time.monotonic_ns() // 1_000_000 % 2**32
+
+
+def local_age(wall_ms: int, monotonic_ms: int) -> float | None:
+    """The seconds since `local_clocks` returned these values, or `None` unless both clocks agree on that."""
+    wall_now_ms, monotonic_now_ms = local_clocks()
+    age_ms = (monotonic_now_ms - monotonic_ms) % 2**32
+    return age_ms / 1000 if abs(wall_now_ms - wall_ms - age_ms) <= CLOCK_TOLERANCE_MS else None
 
 
 @dataclass(slots=True)
@@ -49,6 +67,8 @@ class Idempotency:
     _lifetime: int = 0
     _first_attempt_at: float = 0.0
     _was_sent: bool = False
+    _local_clocks: tuple[int, int] | None = None
+    """The time and timeline in the key, if they may be `local_clocks`."""
 
     @classmethod
     def of(cls, key: str | None = None, window: float | None = None) -> Idempotency:
@@ -77,6 +97,8 @@ class Idempotency:
             self._stamp = f"{match[2]}.{int(match[1], 16)}.{self._lifetime * 1000}"
             self._sent_key = match[4] or key
             self.may_have_taken_effect = True
+            if match[4]:
+                self._local_clocks = int(match[1], 16), int(match[2], 16)
 
     @property
     def has_stamp(self) -> bool:
@@ -89,6 +111,9 @@ class Idempotency:
             return
         self._first_attempt_at = now
         if self.may_have_taken_effect:
+            if self._local_clocks and (age := local_age(*self._local_clocks)) is not None:
+                self._first_attempt_at = now - age
+                self.renew(reading)
             return
 
         retry_seconds = math.ceil(min(2 * timeout, WINDOW_SECONDS_MAX))
@@ -110,7 +135,9 @@ class Idempotency:
         if reading is None:
             self._stamp = UNKNOWN_STAMP
             if needs_key:
-                self.key = self._sent_key = random_key()
+                self._sent_key = random_key()
+                wall_ms, monotonic_ms = self._local_clocks = local_clocks()
+                self.key = f"{wall_ms:011x}.{monotonic_ms:08x}.{self._lifetime:x}~{self._sent_key}"
             return
 
         time_ms = reading.time_ms_at(self._first_attempt_at)
@@ -118,8 +145,10 @@ class Idempotency:
         prefix = f"{time_ms:011x}.{reading.timeline}.{self._lifetime:x}"
         if needs_key:
             self.key = self._sent_key = f"{prefix}.{os.urandom(8).hex()}"
-        elif self._is_generated and not STAMPED_KEY_PATTERN.fullmatch(self.key):
+            self._local_clocks = None
+        elif self._is_generated and self._local_clocks:
             self.key = f"{prefix}~{self._sent_key}"
+            self._local_clocks = None
 
     def headers(self) -> dict[str, str]:
         """The request headers."""

@@ -77,6 +77,8 @@ def parameters(operation: Operation, if_version: IfVersion = None) -> dict[str, 
     content_type = getattr(operation, "content_type", None)
     if content_type is not None and not (content_type.isascii() and content_type.isprintable()):
         raise ValueError(f"{content_type!r} is not a valid media type")
+    if getattr(operation, "by", 0) is None:
+        raise ValueError("by=None is not an amount: pass a number, or omit it to add 1")
     ttl = getattr(operation, "ttl", None)
     has_ttl = ttl is not None or isinstance(operation, Touch)
     chosen = {
