@@ -70,6 +70,17 @@ def test_an_invalid_token_is_not_retried(language, shell, programs, key):
 
 @over(["plain-direct"])
 @each_language
+def test_a_token_is_not_sent_without_tls(language, route, shell, programs, key):
+    shell.variables["KV_TOKEN"] = "secret"
+
+    output = shell.run(*programs.command(language, "main"), key, status=1, with_stderr=True)
+
+    assert "a token needs https://" in output
+    assert route.get(key) is None
+
+
+@over(["plain-direct"])
+@each_language
 def test_a_value_that_is_no_integer_is_kept(language, route, shell, programs, key):
     route.put(key, b"text")
 

@@ -53,6 +53,12 @@ type Value struct {
 
 // NewStore takes comma-separated URLs. For a cluster without TLS, token and caFile are empty.
 func NewStore(endpoints, token, caFile string) (*Store, error) {
+	for _, endpoint := range strings.Split(endpoints, ",") {
+		if token != "" && !strings.HasPrefix(endpoint, "https://") {
+			return nil, fmt.Errorf("a token needs https://, but an endpoint is %s", endpoint)
+		}
+	}
+
 	// By default, Go keeps only two idle connections, and reconnects for all other calls.
 	transport := &http.Transport{
 		MaxConnsPerHost:     connectionsPerNode,

@@ -65,6 +65,12 @@ final class Store {
         this.client = builder.build();
         this.endpoints = List.of(endpoints.split(","));
         this.token = token;
+
+        for (var endpoint : this.endpoints) {
+            if (token != null && !token.isEmpty() && !endpoint.startsWith("https://")) {
+                throw new IllegalArgumentException("a token needs https://, but an endpoint is " + endpoint);
+            }
+        }
     }
 
     /** Returns null if the key does not exist. */

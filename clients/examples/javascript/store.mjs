@@ -24,6 +24,8 @@ export class Store {
   /** Takes comma-separated URLs. For a cluster without TLS, omit token and caFile. */
   constructor(endpoints, token, caFile) {
     this.endpoints = endpoints.split(",");
+    const plain = this.endpoints.find((endpoint) => !endpoint.startsWith("https://"));
+    if (token && plain !== undefined) throw new Error(`a token needs https://, but an endpoint is ${plain}`);
     this.#authorization = token ? { Authorization: `Bearer ${token}` } : {};
 
     // fetch would need another package to limit its connections.

@@ -302,6 +302,14 @@ def functions(name: str, cluster: Cluster) -> dict[str, Any]:
     return names
 
 
+def test_a_transfer_needs_a_positive_amount(cluster: Cluster) -> None:
+    bank = functions("transfer", cluster)
+    with bank["client"]:
+        for amount in (-500, 0, 1.5, None):
+            with pytest.raises(ValueError, match="positive integer"):
+                bank["transfer"]("negative", "a", "b", amount)
+
+
 def test_transfers_keep_the_total_while_leaders_are_killed(cluster: Cluster) -> None:
     bank, accounts = functions("transfer", cluster), [f"a{it}" for it in range(8)]
     is_over, expected = threading.Event(), dict.fromkeys(accounts, 20)

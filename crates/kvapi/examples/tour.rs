@@ -56,8 +56,8 @@ async fn take_a_seat(client: &Client) -> Result<Updated, Box<dyn Error>> {
 // ANCHOR_END: condition
 
 // ANCHOR: expiry
-async fn log_in(client: &Client) -> Result<(), ClientError> {
-    let ttl = Ttl::of(Duration::from_secs(1800));
+async fn log_in(client: &Client) -> Result<(), Box<dyn Error>> {
+    let ttl = Some(Ttl::of(Duration::from_secs(1800)).ok_or("invalid TTL")?);
     let options = PutOptions { ttl, ..Default::default() };
     client.put(b"login/ada", "in the shop".into(), &options).await?;
     client.touch(b"login/ada", Ttl::Unlimited, Precondition::None).await?;
@@ -159,11 +159,11 @@ async fn watch(client: &Client) -> Result<(), ClientError> {
 // ANCHOR_END: watch
 
 // ANCHOR: lock
-async fn work_alone(client: &Client) -> Result<(), ClientError> {
-    let ttl = Ttl::of(Duration::from_secs(30));
+async fn work_alone(client: &Client) -> Result<(), Box<dyn Error>> {
+    let ttl = Some(Ttl::of(Duration::from_secs(30)).ok_or("invalid TTL")?);
     let if_free = PutOptions { precondition: Precondition::Absent, ttl, ..Default::default() };
     let token = client.put(b"lock", "worker 1".into(), &if_free).await?.version;
-    let mine = token.map_or(Precondition::Absent, Precondition::Version);
+    let mine = Precondition::Version(token.ok_or("the lock has no version")?);
     client.touch(b"lock", Ttl::Millis(30_000), mine).await?; // repeat until the work is done
     client.delete(b"lock", mine).await?;
     Ok(())
