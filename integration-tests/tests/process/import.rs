@@ -147,7 +147,8 @@ async fn ambiguous_input_stops_the_import_and_names_the_cause() -> anyhow::Resul
         (
             second(r#"{"key":"x","flags":0,"value":"test"}"#),
             "--value-encoding base64 or --value-encoding text",
-            1,
+            // The pipe may be from Consul, so it is checked first.
+            0,
         ),
         (b"key,value,expires_at_ms\na,1,\nb,1,1.90001E+12\n".into(), "rounded", 1),
         (b"key;value;ttl\na;1;\nb;1;3.600\n".into(), "the point in the ttl is ambiguous", 1),

@@ -133,7 +133,7 @@ async fn the_output_of_etcdctl_is_imported() -> anyhow::Result<()> {
     let first = [json!({"key": "/a", "value": "Zürich"}), json!({"key": "/empty", "value": ""})];
     ensure!(keys[..2] == first && keys[2]["expires_at_ms"].as_u64() > Some(now_ms()), "{keys:?}");
     let names = etcdctl(&["get", "--prefix", "", "--keys-only", "-w", "json"]).await?;
-    let rejected = run(&cluster, &["import"], names.as_bytes()).await?;
+    let rejected = run(&cluster, &["import", "--lease-ttl", "1h"], names.as_bytes()).await?;
     ensure!(
         rejected.status.code() == Some(2) && stderr(&rejected).contains("--keys-only"),
         "{rejected:?}"
