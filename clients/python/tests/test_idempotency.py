@@ -89,9 +89,8 @@ def test_an_unknown_operation_in_a_batch_has_the_key_of_the_batch() -> None:
         network.run(batch(network.nodes(), [Put("a", ""), Incr("b")], False, 5.0))
     unknown = caught.value.results[1]
     assert isinstance(unknown, OutcomeUnknownError)
-    assert {it.request.headers["Idempotency-Key"] for it in network.sent} == {
-        unknown.idempotency_key
-    }
+    [sent] = {it.request.headers["Idempotency-Key"] for it in network.sent}
+    assert Idempotency.of(unknown.idempotency_key).headers()["Idempotency-Key"] == sent
 
 
 @pytest.mark.parametrize(
