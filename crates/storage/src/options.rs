@@ -27,6 +27,10 @@ pub struct StorageSettings {
     pub block_cache_bytes: usize,
     /// Memory limit for the memtables of all column families together.
     pub memtable_bytes: usize,
+    /// How much of their usual size the memtables have. It is random by default: all replicas of a
+    /// partition receive the same writes, and would otherwise flush together, leaving no quorum that
+    /// is not flushing.
+    pub memtable_percent: usize,
     /// WAL size at which the column family that pins the oldest WAL file is flushed. Bounds the
     /// replay at startup, which takes about 2 s per 256 MiB.
     pub wal_bytes_max: u64,
@@ -53,6 +57,7 @@ impl Default for StorageSettings {
         Self {
             block_cache_bytes: 256 << 20,
             memtable_bytes: 256 << 20,
+            memtable_percent: rand::rng().random_range(60..=100),
             wal_bytes_max: 384 << 20,
             background_jobs: 2,
             compaction_bytes_per_second: 0,
@@ -176,7 +181,7 @@ pub(super) fn families_with_damage(
     damaged: &[u64],
 ) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
     let cache = Cache::new_lru_cache(settings.block_cache_bytes);
-    let memtables = MemtableShare::random(settings.memtable_bytes);
+    let memtables = MemtableShare::of(settings);
     Family::ALL
         .into_iter()
         .map(|family| {
@@ -194,22 +199,19 @@ pub(super) fn families_with_damage(
         .collect()
 }
 
-/// The randomized fraction of the memtable size that this process uses. All replicas of a partition
-/// receive the same writes, so with equal memtable sizes they would all flush at the same time,
-/// leaving no quorum that is not flushing.
+/// The bytes that the memtables of the column families divide among them.
 #[derive(Clone, Copy)]
 struct MemtableShare {
     bytes: usize,
 }
 
 impl MemtableShare {
-    const PERCENT: std::ops::RangeInclusive<usize> = 60..=100;
     /// Smaller memtables make too many files, larger ones take long to search and to flush.
     const ALL_BYTES: std::ops::RangeInclusive<usize> = (16 << 20)..=(1 << 30);
 
-    fn random(memtable_bytes: usize) -> Self {
-        let all = memtable_bytes.clamp(*Self::ALL_BYTES.start(), *Self::ALL_BYTES.end());
-        Self { bytes: all / 100 * rand::rng().random_range(Self::PERCENT) }
+    fn of(settings: &StorageSettings) -> Self {
+        let all = settings.memtable_bytes.clamp(*Self::ALL_BYTES.start(), *Self::ALL_BYTES.end());
+        Self { bytes: all / 100 * settings.memtable_percent }
     }
 
     /// Returns the memtable size that is `1 / count` of the total.

@@ -37,6 +37,8 @@ pub fn settings() -> StorageSettings {
     StorageSettings {
         block_cache_bytes: 8 << 20,
         memtable_bytes: 64 << 20,
+        // Otherwise the store would flush at random points, and each run would have other files.
+        memtable_percent: 100,
         wal_bytes_max: 64 << 20,
         open_files_max: 64,
         ..StorageSettings::default()
