@@ -143,11 +143,10 @@ impl Events {
         self.budget.map(|_| self.until_ms)
     }
 
-    /// Makes the events up to a version unavailable.
-    pub(super) fn forget_through(&mut self, version: Version) {
-        if self.are_kept() {
-            self.after = version;
-        }
+    /// Continues after a version. The caller has removed the rows of all events.
+    pub(super) fn restart_after(&mut self, version: Version) {
+        self.after = if self.are_kept() { version } else { Version::default() };
+        self.removed = self.after;
     }
 
     /// Shortens the retention to what watches have requested.
@@ -283,5 +282,5 @@ pub(super) fn skip_to_version<R: Records>(
     }
     events.remove(records, 2 * EVENTS_MAX);
     *version = to;
-    (events.after, events.removed) = if events.are_kept() { (to, to) } else { Default::default() };
+    events.restart_after(to);
 }

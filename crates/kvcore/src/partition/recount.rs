@@ -2,7 +2,12 @@
 
 use super::record::RecordHead;
 use super::state::PartitionState;
-use super::system::{DECISION, IDEMPOTENCY, IdempotencyRecord, LOCK};
+use super::system::{DECISION, EVENT, IDEMPOTENCY, IdempotencyRecord, LOCK};
+use crate::ids::Version;
+
+/// A discard skips this many versions. A power failure can undo the apply of acknowledged entries. If they
+/// then need a discarded row, they have other outcomes, and must not repeat the versions that clients hold.
+const SKIPPED_VERSIONS: u64 = 1 << 32;
 
 /// Counts the rows that remain.
 #[derive(Clone, Copy, Debug)]
@@ -33,6 +38,7 @@ impl Recount {
                 self.state.idempotency_records += weight;
                 true
             }
+            Some(&EVENT) => false,
             Some(LOCK..=DECISION) => !self.drops_transactions,
             Some(_) | None => true,
         }
@@ -45,9 +51,9 @@ impl Recount {
             state.transactions.forget_rows();
         }
 
+        state.version = Version(state.version.get() + SKIPPED_VERSIONS);
         // Keys have vanished without events, so watches, mirrors and backups must read the keys again.
-        let version = state.next_version();
-        state.events.forget_through(version);
+        state.events.restart_after(state.version);
         state
     }
 }

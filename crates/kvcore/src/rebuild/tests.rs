@@ -109,6 +109,15 @@ fn a_replica_does_not_wait_for_an_outgoing_voter() {
 }
 
 #[test]
+fn a_discard_skips_the_versions_that_unapplied_entries_may_have_had() {
+    let before = PartitionState::default();
+    let after = Recount::new(before, |_, _| false).finish();
+
+    // A node buffers less than this many bytes of entries, and each write takes several.
+    assert!(after.version.get() > before.version.get() + (1 << 30));
+}
+
+#[test]
 fn rows_from_before_and_after_a_discard_never_mix() {
     let after_discard = |replica: ReplicaState| {
         let state = Recount::new(replica.state, |_, _| false).finish();

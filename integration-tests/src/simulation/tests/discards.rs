@@ -108,6 +108,28 @@ fn a_replica_that_has_missed_a_discard_waits_for_its_snapshot_after_a_restart() 
     assert_heals_with(cluster, None);
 }
 
+/// Only the leader has applied the writes, and no replica could do so again.
+#[test]
+fn acknowledged_writes_survive_a_power_failure_once_the_damage_is_known() {
+    let mut cluster = with_keys(0);
+    let leader = cluster.leader();
+    cluster.followers().into_iter().for_each(|node| damage(&mut cluster, node, "b"));
+    let unrepeatable = cluster.write_if(leader, "b", "new", Condition::Present);
+    cluster.write(leader, "c", "new");
+    assert!(cluster.response(unrepeatable).is_some());
+    let acknowledged = cluster.stored(leader, "c");
+
+    damage(&mut cluster, leader, "b");
+    notice(&mut cluster, leader);
+    cluster.run(20 * MILLIS);
+    cluster.world.crash(leader, 0, 0);
+    cluster.run(10 * SECONDS);
+
+    assert_eq!(cluster.stored(leader, "c"), acknowledged);
+    cluster.world.discard_unreadable();
+    assert_heals_with(cluster, None);
+}
+
 /// A discard keeps the log, so the snapshot is recent enough for the followers. It has the lost key.
 #[test]
 fn a_snapshot_whose_build_outlasts_a_discard_is_not_offered() {

@@ -61,13 +61,9 @@ impl<R> Replica<R> {
         let mut state = ReplicaState { tag: query.tag, ..self.state(node) };
         state.discarder = state.discarder.filter(|_| turn.level >= Level::DURABLE_DISTRUST);
         let message = PeerMessage::ReplicaState { group: self.raft.group, state: Box::new(state) };
-        let response = Effect::Send { to: from, message };
-        if query.discard.is_some() {
-            turn.sync_needed = true;
-            turn.after_sync.push(response);
-        } else {
-            turn.effects.push(response);
-        }
+        // A promise must be durable. So must the applied entries, which no other replica may be able to apply.
+        turn.sync_needed = true;
+        turn.after_sync.push(Effect::Send { to: from, message });
     }
 
     fn promise(&mut self, own: &ReplicaState, intent: DiscardIntent, turn: &mut Turn<'_, R>) {

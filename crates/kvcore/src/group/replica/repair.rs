@@ -68,6 +68,8 @@ impl<R> Replica<R> {
     }
 
     pub(super) fn stop_serving(&mut self, damage: Damage, turn: &mut Turn<'_, R>) {
+        // After a power failure, this replica could not apply its last entries again.
+        turn.sync_needed |= !self.raft.is_damaged();
         self.raft.mark_damaged(damage);
         self.proposer.reject_waiting(&self.raft, turn);
         self.reads.reject(&self.raft, turn);

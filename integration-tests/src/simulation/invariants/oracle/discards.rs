@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvcore::GroupId;
-use kvcore::partition::RecordMap;
+use kvcore::partition::{KeyEvent, RecordMap};
 use kvcore::rebuild::{Rebuilt, RowKey};
 
 use super::{AppliedWrite, KeyChange, Oracle};
@@ -13,7 +13,7 @@ use crate::simulation::report::Violation;
 
 impl Oracle {
     /// Continues with the rows that a discard has kept. Each lost key counts as deleted, with the
-    /// version that the discard has used up. Returns the number of lost keys.
+    /// version that the discard has skipped to, and all events end. Returns the number of lost keys.
     ///
     /// # Errors
     /// I25: a row has changed, or is missing outside the discarded ranges.
@@ -38,6 +38,7 @@ impl Oracle {
         };
         let lost: BTreeMap<_, _> =
             known.rows.records.extract_if(.., |key, _| is_lost(key)).collect();
+        known.rows.system.retain(|row, value| KeyEvent::parse(row, value).is_none());
         if known.rows != rows {
             let details = format!("{rebuilt:?} has {rows:?}, not {:?}", known.rows);
             return Err(Violation::new("I25", details));
