@@ -40,6 +40,7 @@ mod diagnostics;
 mod disk_errors;
 mod disk_stall;
 mod doc_examples;
+mod drill;
 mod environment;
 mod every_call;
 mod expiry;
