@@ -8,8 +8,8 @@ mod install;
 mod save;
 
 use kvapi::access::{
-    ACCESS_PATH, AccessAction, AccessKind, AccessList, AccessReport, COPY_ACCESS_PATH, CopyAccess,
-    CurrentAccess,
+    ACCESS_PATH, AccessAction, AccessKind, AccessList, AccessReport, COPY_ACCESS_PATH,
+    CopyAccessRequest, CurrentAccess,
 };
 use kvapi::{Client, ClientError, ErrorKind, ProblemCode, words};
 use serde::{Deserialize, Serialize};
@@ -40,8 +40,8 @@ impl AccessChoice {
         if self == Self::default() { earlier } else { self }
     }
 
-    pub(crate) fn request(self, list: AccessList, dry_run: bool) -> CopyAccess {
-        CopyAccess { list, admin_tokens: self == Self::Everything, dry_run }
+    pub(crate) fn request(self, list: AccessList, dry_run: bool) -> CopyAccessRequest {
+        CopyAccessRequest::new(list, self == Self::Everything, dry_run)
     }
 }
 
@@ -58,7 +58,10 @@ pub(crate) async fn fetch(client: &Client) -> Result<Option<CurrentAccess>, Erro
 
 /// Sends a list to a destination. A destination below feature level 19 fails only if there is something to
 /// install.
-pub(crate) async fn send(client: &Client, request: &CopyAccess) -> Result<AccessReport, Error> {
+pub(crate) async fn send(
+    client: &Client,
+    request: &CopyAccessRequest,
+) -> Result<AccessReport, Error> {
     let mut attempts = 1;
     let error = loop {
         match client.order(COPY_ACCESS_PATH, request).await {
@@ -101,7 +104,7 @@ pub(crate) fn summary(report: &AccessReport) -> String {
 
 /// Returns a warning if a list has tokens, but its destination serves everybody.
 pub(crate) fn open_destination_warning(
-    request: &CopyAccess,
+    request: &CopyAccessRequest,
     report: &AccessReport,
 ) -> Option<&'static str> {
     let warning = "warning: the source has tokens, but the destination has no credentials: it checks \
@@ -109,7 +112,7 @@ pub(crate) fn open_destination_warning(
     (!report.checks_tokens && !request.list.tokens.is_empty()).then_some(warning)
 }
 
-fn is_empty(CopyAccess { list, admin_tokens, .. }: &CopyAccess) -> bool {
+fn is_empty(CopyAccessRequest { list, admin_tokens, .. }: &CopyAccessRequest) -> bool {
     let has_tokens = list.tokens.iter().any(|token| *admin_tokens || !token.scopes.admin);
     !has_tokens && list.rate_limits.is_empty() && list.quotas.is_empty()
 }

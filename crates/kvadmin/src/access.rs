@@ -113,21 +113,22 @@ impl AccessPlan {
         let expiry = token.expires_at_ms.map(|at_ms| format!(", until {}", utc(at_ms)));
         let detail = describe_scopes(&token.scopes).to_string() + &expiry.unwrap_or_default();
         let name = token.name.clone();
-        self.entries.push(AccessEntry { kind: AccessKind::Token, name, action, detail });
+        self.entries.push(AccessEntry::new(AccessKind::Token, name, action, detail));
     }
 
     fn skip_token(&mut self, token: &AccessToken, reason: &str) {
-        self.entries.push(AccessEntry {
-            kind: AccessKind::Token,
-            name: token.name.clone(),
-            action: AccessAction::Skip,
-            detail: reason.to_owned(),
-        });
+        let name = token.name.clone();
+        self.entries.push(AccessEntry::new(
+            AccessKind::Token,
+            name,
+            AccessAction::Skip,
+            reason.to_owned(),
+        ));
     }
 
     fn report_limit<L: Limit>(&mut self, prefix: &Bytes, action: AccessAction, detail: String) {
         let name = format!("\"{}\"", printable(prefix));
-        self.entries.push(AccessEntry { kind: L::KIND, name, action, detail });
+        self.entries.push(AccessEntry::new(L::KIND, name, action, detail));
     }
 
     fn remove_limit<L: Limit>(&mut self, prefix: &Bytes, current: L) {

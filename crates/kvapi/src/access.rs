@@ -11,9 +11,9 @@ use crate::rate_limits::RateLimit;
 use crate::schemas::{ClusterId, Fingerprint, Name, TokenId};
 use crate::token::Scopes;
 
-/// Path of [`CurrentAccess`] and [`DeclareAccess`].
+/// Path of [`CurrentAccess`] and [`DeclareAccessRequest`].
 pub const ACCESS_PATH: &str = "/v1/admin/access";
-/// Path of [`CopyAccess`].
+/// Path of [`CopyAccessRequest`].
 pub const COPY_ACCESS_PATH: &str = "/v1/admin/access/copy";
 
 /// The maximum number of tokens, of rate limits, and of quotas.
@@ -25,6 +25,7 @@ pub const PREFIX_BYTES_MAX: usize = 256;
 
 /// The response to `GET /v1/admin/access`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct CurrentAccess {
     /// The tokens, rate limits and quotas.
     pub list: AccessList,
@@ -38,6 +39,7 @@ pub struct CurrentAccess {
 
 /// Everything that decides what a cluster's clients may do. It contains no secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct AccessList {
     /// The cluster that the list is from.
     #[schema(value_type = ClusterId)]
@@ -46,7 +48,7 @@ pub struct AccessList {
     #[schema(value_type = Vec<ClusterId>)]
     pub origins: Vec<String>,
     /// The tokens, sorted by name.
-    pub tokens: Vec<TokenRecord>,
+    pub tokens: Vec<StoreTokenRequest>,
     /// The IDs of the most recently revoked tokens, oldest first.
     #[schema(value_type = Vec<TokenId>)]
     pub revoked: Vec<String>,
@@ -59,7 +61,8 @@ pub struct AccessList {
 /// A token as the cluster stores it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct TokenRecord {
+#[non_exhaustive]
+pub struct StoreTokenRequest {
     /// The token's name.
     #[schema(value_type = Name)]
     pub name: String,
@@ -73,7 +76,17 @@ pub struct TokenRecord {
     pub expires_at_ms: Option<u64>,
 }
 
-impl TokenRecord {
+impl StoreTokenRequest {
+    /// Describes a token.
+    pub fn new(
+        name: String,
+        fingerprint: String,
+        scopes: Scopes,
+        expires_at_ms: Option<u64>,
+    ) -> Self {
+        Self { name, fingerprint, scopes, expires_at_ms }
+    }
+
     /// Returns the token's ID, in hexadecimal.
     pub fn id(&self) -> &str {
         self.fingerprint.split(' ').next().unwrap_or_default()
@@ -83,10 +96,11 @@ impl TokenRecord {
 /// The body of `POST /v1/admin/access`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct DeclareAccess {
+#[non_exhaustive]
+pub struct DeclareAccessRequest {
     /// The tokens to create or change. Other tokens stay.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub tokens: Option<Vec<TokenRecord>>,
+    pub tokens: Option<Vec<StoreTokenRequest>>,
     /// The IDs of the tokens to revoke. The caller's token is spared.
     #[schema(value_type = Vec<TokenId>)]
     pub revoke: Vec<String>,
@@ -103,7 +117,8 @@ pub struct DeclareAccess {
 /// The body of `POST /v1/admin/access/copy`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct CopyAccess {
+#[non_exhaustive]
+pub struct CopyAccessRequest {
     /// The other cluster's list.
     pub list: AccessList,
     /// Also copy the tokens with the `admin` scope.
@@ -114,8 +129,9 @@ pub struct CopyAccess {
     pub dry_run: bool,
 }
 
-/// The response to [`DeclareAccess`] and [`CopyAccess`].
+/// The response to [`DeclareAccessRequest`] and [`CopyAccessRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct AccessReport {
     /// What was done with each token, rate limit and quota.
     pub entries: Vec<AccessEntry>,
@@ -125,6 +141,7 @@ pub struct AccessReport {
 
 /// What was done with one token, rate limit or quota.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct AccessEntry {
     /// What the entry is.
     pub kind: AccessKind,
@@ -139,6 +156,7 @@ pub struct AccessEntry {
 /// The kinds of entries in an [`AccessList`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
 pub enum AccessKind {
     /// An access token.
     Token,
@@ -146,11 +164,15 @@ pub enum AccessKind {
     RateLimit,
     /// The storage quota of a prefix.
     Quota,
+    /// A kind that this version does not know; a server never sends it.
+    #[serde(other)]
+    Unrecognised,
 }
 
 /// What a request does with an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
 pub enum AccessAction {
     /// The entry is new.
     Add,
@@ -162,12 +184,41 @@ pub enum AccessAction {
     Keep,
     /// The entry differs from the request, and is left as it is.
     Skip,
+    /// An action that this version does not know; a server never sends it.
+    #[serde(other)]
+    Unrecognised,
+}
+
+impl CurrentAccess {
+    /// Creates the response for a list.
+    pub fn new(list: AccessList, revision: u64, confirmed: bool, now_ms: u64) -> Self {
+        Self { list, revision, confirmed, now_ms }
+    }
+}
+
+impl CopyAccessRequest {
+    /// Creates the request to copy a list.
+    pub fn new(list: AccessList, admin_tokens: bool, dry_run: bool) -> Self {
+        Self { list, admin_tokens, dry_run }
+    }
+}
+
+impl AccessReport {
+    /// Creates a report.
+    pub fn new(entries: Vec<AccessEntry>, checks_tokens: bool) -> Self {
+        Self { entries, checks_tokens }
+    }
 }
 
 impl AccessEntry {
+    /// Creates an entry.
+    pub fn new(kind: AccessKind, name: String, action: AccessAction, detail: String) -> Self {
+        Self { kind, name, action, detail }
+    }
+
     /// Returns whether the request changes the entry.
     pub fn is_change(&self) -> bool {
-        matches!(self.action, AccessAction::Add | AccessAction::Change | AccessAction::Remove)
+        !matches!(self.action, AccessAction::Keep | AccessAction::Skip)
     }
 }
 
@@ -177,6 +228,7 @@ impl fmt::Display for AccessKind {
             Self::Token => "token",
             Self::RateLimit => "rate limit",
             Self::Quota => "quota",
+            Self::Unrecognised => "entry",
         })
     }
 }
@@ -187,7 +239,7 @@ impl fmt::Display for AccessEntry {
         let Self { kind, name, action, detail } = self;
         let verb = match action {
             AccessAction::Add => "add",
-            AccessAction::Change => "change",
+            AccessAction::Change | AccessAction::Unrecognised => "change",
             AccessAction::Remove if *kind == AccessKind::Token => "revoke",
             AccessAction::Remove => "remove",
             AccessAction::Keep => "keep",

@@ -152,7 +152,7 @@ problem_codes! {
     NotANumber = "not-a-number",
     /// The result would overflow a 64-bit integer.
     Overflow = "overflow",
-    /// Too many requests for this key or prefix.
+    /// Too many requests for this key or prefix, or for instant cuts.
     RateLimited = "rate-limited",
     /// The headers exceed this node's size limit.
     HeadersTooLarge = "headers-too-large",

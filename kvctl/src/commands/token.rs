@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use comfy_table::Cell;
-use kvapi::access::{ACCESS_PATH, AccessReport, CurrentAccess, DeclareAccess, TokenRecord};
+use kvapi::access::{ACCESS_PATH, AccessReport, CurrentAccess, DeclareAccessRequest};
 use kvapi::token::{
     CreateToken, CreatedToken, ListedToken, REVOKE_TOKEN_PATH, RevokeToken, Scopes, TOKENS_PATH,
     Token, TokenInfo, TokenList, Tokens,
@@ -167,14 +167,15 @@ async fn update(
         }
         current => current?,
     };
-    let found =
+    let mut found =
         current.list.tokens.into_iter().find(|token| token.name == name).ok_or_else(|| {
             Failure::new(Exit::NotFound, format!("no token is named {name:?}"))
                 .with_hint("kvctl token ls")
         })?;
 
-    let tokens = Some(vec![TokenRecord { scopes, ..found }]);
-    let request = DeclareAccess { tokens, ..DeclareAccess::default() };
+    found.scopes = scopes;
+    let mut request = DeclareAccessRequest::default();
+    request.tokens = Some(vec![found]);
     client.order::<AccessReport>(ACCESS_PATH, &request).await?;
     print(globals, &client.ask(TOKENS_PATH).await?)
 }

@@ -69,8 +69,10 @@ mod tests {
         let mut origins = words(line);
         let cluster_id = origins.pop().unwrap();
 
-        let list =
-            AccessList { cluster_id, origins, revoked: words(revoked), ..AccessList::default() };
+        let mut list = AccessList::default();
+        list.cluster_id = cluster_id;
+        list.origins = origins;
+        list.revoked = words(revoked);
         SavedList { first_saved_ms, saved_ms, revision: 5, list }
     }
 
@@ -106,10 +108,11 @@ mod tests {
     fn a_list_that_may_be_older_is_not_saved_and_no_revocation_is_forgotten() {
         let previous = saved("a", (1, 2), "1 2");
         let list = saved("a", (0, 0), "1 3").list;
-        let current = CurrentAccess { list, revision: 4, confirmed: false, now_ms: 9 };
+        let mut current = CurrentAccess::new(list, 4, false, 9);
         assert_eq!(next_file(Some(&previous), &current), None);
 
-        let next = next_file(Some(&previous), &CurrentAccess { confirmed: true, ..current });
+        current.confirmed = true;
+        let next = next_file(Some(&previous), &current);
         assert_eq!(next, Some(SavedList { revision: 4, ..saved("a", (1, 9), "1 2 3") }));
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvapi::access::{AccessAction, AccessList, CopyAccess, REVOKED_MAX, parse_cluster_id};
+use kvapi::access::{AccessAction, AccessList, CopyAccessRequest, REVOKED_MAX, parse_cluster_id};
 use kvcore::ClusterId;
 use kvcore::cluster::{AccessEdit, AccessToken, AccessTokenId, ClusterState};
 
@@ -33,7 +33,7 @@ struct TokenCopy<'a> {
 /// Fails if the list is invalid, or if the cluster would have too many entries.
 pub fn copy(
     state: &ClusterState,
-    request: &CopyAccess,
+    request: &CopyAccessRequest,
     protected: &[AccessTokenId],
 ) -> Result<AccessPlan, AccessRejection> {
     let list = &request.list;

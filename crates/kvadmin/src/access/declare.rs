@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvapi::access::{AccessAction, DeclareAccess};
+use kvapi::access::{AccessAction, DeclareAccessRequest};
 use kvcore::cluster::{AccessEdit, AccessToken, AccessTokenId, ClusterState};
 
 use super::list::{parse_ids, parse_quotas, parse_rate_limits, parse_tokens, quota_sizes};
@@ -15,7 +15,7 @@ use super::{AccessPlan, AccessRejection, Limit, action_between};
 /// Fails if any part of the declaration is invalid or cannot be applied.
 pub fn declare(
     state: &ClusterState,
-    request: &DeclareAccess,
+    request: &DeclareAccessRequest,
     caller: Option<AccessTokenId>,
 ) -> Result<AccessPlan, AccessRejection> {
     let mut plan = AccessPlan::default();

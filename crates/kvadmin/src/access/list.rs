@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvapi::access::{AccessList, ENTRIES_MAX, PREFIX_BYTES_MAX, REVOKED_MAX, TokenRecord};
+use kvapi::access::{AccessList, ENTRIES_MAX, PREFIX_BYTES_MAX, REVOKED_MAX, StoreTokenRequest};
 use kvapi::batch::decode_base64;
 use kvapi::paths::encode_key64;
 use kvapi::quotas::QuotaRequest;
@@ -27,11 +27,10 @@ pub(super) type QuotaSizes = BTreeMap<Bytes, QuotaBytes>;
 /// Returns the tokens, rate limits and quotas of a cluster.
 #[must_use]
 pub fn list_of(state: &ClusterState) -> AccessList {
-    let record = |(id, token): (&AccessTokenId, &AccessToken)| TokenRecord {
-        name: token.name.clone(),
-        fingerprint: format_fingerprint(id.0, &token.hash),
-        scopes: describe_scopes(&token.scopes),
-        expires_at_ms: token.expires_at_ms,
+    let record = |(id, token): (&AccessTokenId, &AccessToken)| {
+        let fingerprint = format_fingerprint(id.0, &token.hash);
+        let scopes = describe_scopes(&token.scopes);
+        StoreTokenRequest::new(token.name.clone(), fingerprint, scopes, token.expires_at_ms)
     };
     let mut tokens: Vec<_> = state.access_tokens.by_id.iter().map(record).collect();
     tokens.sort_by(|one, other| one.name.cmp(&other.name));
@@ -48,14 +47,14 @@ pub fn list_of(state: &ClusterState) -> AccessList {
         quota
     });
 
-    AccessList {
-        cluster_id: state.cluster.to_string(),
-        origins: state.copied_access.origins.iter().map(ToString::to_string).collect(),
-        tokens,
-        revoked: state.access_tokens.revoked.iter().map(|id| format!("{:016x}", id.0)).collect(),
-        rate_limits: rate_limits.collect(),
-        quotas: quotas.collect(),
-    }
+    let mut list = AccessList::default();
+    list.cluster_id = state.cluster.to_string();
+    list.origins = state.copied_access.origins.iter().map(ToString::to_string).collect();
+    list.tokens = tokens;
+    list.revoked = state.access_tokens.revoked.iter().map(|id| format!("{:016x}", id.0)).collect();
+    list.rate_limits = rate_limits.collect();
+    list.quotas = quotas.collect();
+    list
 }
 
 /// Returns stored scopes in the API's form.
@@ -93,13 +92,13 @@ pub(super) fn quota_sizes(state: &ClusterState) -> QuotaSizes {
 }
 
 pub(super) fn parse_tokens(
-    records: &[TokenRecord],
+    records: &[StoreTokenRequest],
 ) -> Result<Vec<(AccessTokenId, AccessToken)>, AccessRejection> {
     let mut ids = BTreeSet::new();
     let mut names = BTreeSet::new();
     let mut tokens = Vec::new();
 
-    for TokenRecord { name, fingerprint, scopes, expires_at_ms } in records {
+    for StoreTokenRequest { name, fingerprint, scopes, expires_at_ms, .. } in records {
         check_name(name).map_err(AccessRejection::Malformed)?;
         let invalid = |reason: &str| AccessRejection::Malformed(format!("token {name}: {reason}"));
 

@@ -1,6 +1,8 @@
 use std::assert_matches;
 
-use kvapi::access::{AccessList, CopyAccess, DeclareAccess, REVOKED_MAX, TokenRecord};
+use kvapi::access::{
+    AccessList, CopyAccessRequest, DeclareAccessRequest, REVOKED_MAX, StoreTokenRequest,
+};
 use kvapi::token::{Scopes, Token};
 use kvcore::cluster::{AccessTokenId, AccessTokens};
 use kvcore::{ClusterId, Level};
@@ -10,13 +12,18 @@ use crate::test_cluster::first_view;
 
 const OWN: AccessTokenId = AccessTokenId(1);
 
-fn record(id: u64, name: &str, read: &str) -> TokenRecord {
+fn with<T>(mut value: T, change: impl FnOnce(&mut T)) -> T {
+    change(&mut value);
+    value
+}
+
+fn record(id: u64, name: &str, read: &str) -> StoreTokenRequest {
     let scopes = match read {
         "admin" => Scopes { admin: true, ..Scopes::default() },
         prefix => Scopes { read: vec![prefix.to_owned()], ..Scopes::default() },
     };
     let fingerprint = Token::new(id, [id as u8; 32]).fingerprint();
-    TokenRecord { name: name.to_owned(), fingerprint, scopes, expires_at_ms: None }
+    StoreTokenRequest::new(name.to_owned(), fingerprint, scopes, None)
 }
 
 fn limit(prefix: &str, reads: u64) -> kvapi::rate_limits::RateLimit {
@@ -28,13 +35,16 @@ fn ids(ids: &[u64]) -> Vec<String> {
     ids.iter().map(|id| format!("{id:016x}")).collect()
 }
 
-fn source(tokens: &[TokenRecord]) -> AccessList {
+fn source(tokens: &[StoreTokenRequest]) -> AccessList {
     let cluster_id = ClusterId(77).to_string();
-    AccessList { cluster_id, tokens: tokens.to_vec(), ..AccessList::default() }
+    with(AccessList::default(), |it| {
+        it.cluster_id = cluster_id;
+        it.tokens = tokens.to_vec();
+    })
 }
 
-fn tokens(tokens: &[TokenRecord]) -> DeclareAccess {
-    DeclareAccess { tokens: Some(tokens.to_vec()), ..DeclareAccess::default() }
+fn tokens(tokens: &[StoreTokenRequest]) -> DeclareAccessRequest {
+    with(DeclareAccessRequest::default(), |it| it.tokens = Some(tokens.to_vec()))
 }
 
 /// A cluster whose operator has the token `admin`.
@@ -62,14 +72,14 @@ impl Cluster {
         plan.entries.iter().map(|entry| format!("{entry}\n")).collect()
     }
 
-    fn declare(&mut self, request: &DeclareAccess) -> Result<String, AccessRejection> {
+    fn declare(&mut self, request: &DeclareAccessRequest) -> Result<String, AccessRejection> {
         let plan = declare(&self.0, request, Some(OWN))?;
         Ok(self.execute(&plan))
     }
 
     /// Also checks that a second copy has nothing to do.
     fn copy(&mut self, list: &AccessList, admin_tokens: bool) -> String {
-        let request = CopyAccess { list: list.clone(), admin_tokens, dry_run: false };
+        let request = CopyAccessRequest::new(list.clone(), admin_tokens, false);
         let report = self.execute(&copy(&self.0, &request, &[OWN]).unwrap());
 
         assert_eq!(copy(&self.0, &request, &[OWN]).unwrap().commands(), []);
@@ -85,7 +95,7 @@ impl Cluster {
 #[test]
 fn a_copy_has_everything_that_the_source_lists() {
     let mut from = Cluster::new();
-    let expiring = TokenRecord { expires_at_ms: Some(5), ..record(2, "shop", "shop/") };
+    let expiring = with(record(2, "shop", "shop/"), |it| it.expires_at_ms = Some(5));
     from.declare(&tokens(&[expiring])).unwrap();
     let prefix = Bytes::from_static(b"\xff");
     from.submit(ClusterCommand::SetQuota { prefix: prefix.clone(), bytes_max: Some(9) });
@@ -98,7 +108,7 @@ fn a_copy_has_everything_that_the_source_lists() {
     to.copy(&list, false);
 
     assert_eq!(list.revoked, ids(&[3]));
-    assert_eq!(list_of(&to.0), AccessList { origins: vec![list.cluster_id.clone()], ..list });
+    assert_eq!(list_of(&to.0), with(list, |it| it.origins = vec![it.cluster_id.clone()]));
 }
 
 #[test]
@@ -163,7 +173,7 @@ fn a_revocation_in_either_cluster_outlasts_older_lists() {
     cluster.copy(&source(&old.tokens[..2]), false);
 
     cluster.submit(ClusterCommand::RevokeAccessToken(AccessTokenId(2)));
-    cluster.copy(&AccessList { revoked: ids(&[3, 4]), ..old.clone() }, false);
+    cluster.copy(&with(old.clone(), |it| it.revoked = ids(&[3, 4])), false);
     cluster.copy(&old, false);
 
     assert_eq!(cluster.tokens(), "admin: admin");
@@ -185,7 +195,7 @@ fn a_copy_never_revokes_or_demotes_the_operators_token() {
     let mut cluster = Cluster::new();
     cluster.copy(&source(&[record(OWN.0, "admin", "admin")]), true);
     cluster.copy(&source(&[record(OWN.0, "admin", "a/")]), true);
-    let report = cluster.copy(&AccessList { revoked: ids(&[OWN.0]), ..source(&[]) }, true);
+    let report = cluster.copy(&with(source(&[]), |it| it.revoked = ids(&[OWN.0])), true);
 
     assert!(report.contains("the source has revoked it"), "{report}");
     assert_eq!(cluster.tokens(), "admin: admin");
@@ -207,15 +217,14 @@ fn a_declaration_recreates_no_revoked_token() {
 #[test]
 fn a_declaration_changes_scopes_but_keeps_the_secret_and_an_omitted_expiry() {
     let mut cluster = Cluster::new();
-    let expiring = TokenRecord { expires_at_ms: Some(5), ..record(2, "shop", "a/") };
+    let expiring = with(record(2, "shop", "a/"), |it| it.expires_at_ms = Some(5));
     cluster.declare(&tokens(&[expiring])).unwrap();
     cluster.declare(&tokens(&[record(2, "shop", "b/")])).unwrap();
 
-    let expected = TokenRecord { expires_at_ms: Some(5), ..record(2, "shop", "b/") };
+    let expected = with(record(2, "shop", "b/"), |it| it.expires_at_ms = Some(5));
     assert_eq!(list_of(&cluster.0).tokens[1], expected);
 
-    let other_secret =
-        TokenRecord { fingerprint: Token::new(2, [9; 32]).fingerprint(), ..expected };
+    let other_secret = with(expected, |it| it.fingerprint = Token::new(2, [9; 32]).fingerprint());
     assert_matches!(
         cluster.declare(&tokens(&[other_secret])),
         Err(AccessRejection::Cluster(ClusterRejection::TokenIdTaken { .. }))
@@ -232,10 +241,10 @@ fn a_declaration_spares_the_callers_token() {
         cluster.declare(&rotation),
         Err(AccessRejection::Cluster(ClusterRejection::TokenNameTaken { .. }))
     );
-    cluster.declare(&DeclareAccess { revoke: ids(&[OWN.0, 2]), ..rotation }).unwrap();
+    cluster.declare(&with(rotation, |it| it.revoke = ids(&[OWN.0, 2]))).unwrap();
     assert_eq!(cluster.tokens(), "admin: admin; shop: read \"b/\"");
 
-    let expired = TokenRecord { expires_at_ms: Some(0), ..record(OWN.0, "admin", "admin") };
+    let expired = with(record(OWN.0, "admin", "admin"), |it| it.expires_at_ms = Some(0));
     for own in [record(OWN.0, "admin", "a/"), expired] {
         assert_matches!(cluster.declare(&tokens(&[own])), Err(AccessRejection::OwnToken { .. }));
     }
@@ -244,10 +253,10 @@ fn a_declaration_spares_the_callers_token() {
 #[test]
 fn only_a_declared_section_replaces_the_limits() {
     let mut cluster = Cluster::new();
-    let limits = |limits| DeclareAccess { rate_limits: Some(limits), ..DeclareAccess::default() };
+    let limits = |limits| with(DeclareAccessRequest::default(), |it| it.rate_limits = Some(limits));
     cluster.declare(&limits(vec![limit("x", 1), limit("y", 1)])).unwrap();
 
-    assert_eq!(cluster.declare(&DeclareAccess::default()).unwrap(), "");
+    assert_eq!(cluster.declare(&DeclareAccessRequest::default()).unwrap(), "");
     cluster.declare(&limits(vec![limit("y", 2)])).unwrap();
     assert_eq!(list_of(&cluster.0).rate_limits, [limit("y", 2)]);
 }
@@ -268,7 +277,7 @@ fn a_rejected_command_changes_nothing() {
 fn the_record_keeps_the_newest_revocations() {
     let mut cluster = Cluster::new();
     let revoked: Vec<u64> = (2..).take(REVOKED_MAX).collect();
-    cluster.copy(&AccessList { revoked: ids(&revoked), ..source(&[]) }, false);
+    cluster.copy(&with(source(&[]), |it| it.revoked = ids(&revoked)), false);
     cluster.submit(ClusterCommand::RevokeAccessToken(AccessTokenId(0)));
 
     assert_eq!(list_of(&cluster.0).revoked, [ids(&revoked[1..]), ids(&[0])].concat());

@@ -3,7 +3,7 @@
 mod sections;
 
 use kvapi::access::{
-    ACCESS_PATH, AccessAction, AccessEntry, AccessReport, CurrentAccess, DeclareAccess,
+    ACCESS_PATH, AccessAction, AccessEntry, AccessReport, CurrentAccess, DeclareAccessRequest,
 };
 use kvapi::token::Token;
 use kvapi::{Client, ClientError, ProblemCode};
@@ -75,8 +75,13 @@ impl DeclaredAccess {
         }
 
         let Self { tokens, limits, quotas } = self.clone();
-        let request =
-            DeclareAccess { tokens, revoke: revoke.to_vec(), rate_limits: limits, quotas, dry_run };
+        let mut request = DeclareAccessRequest::default();
+        request.tokens = tokens;
+        request.revoke = revoke.to_vec();
+        request.rate_limits = limits;
+        request.quotas = quotas;
+        request.dry_run = dry_run;
+
         let AccessReport { mut entries, .. } =
             client.order(ACCESS_PATH, &request).await.map_err(explain)?;
 

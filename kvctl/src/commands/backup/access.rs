@@ -60,11 +60,11 @@ impl<'a> AccessSummary<'a> {
         };
         let mut text = unwrapped_entry("access", &origin);
 
-        for AccessEntry { kind, name, action, detail } in self.entries {
+        for AccessEntry { kind, name, action, detail, .. } in self.entries {
             let state = match action {
-                AccessAction::Add | AccessAction::Change | AccessAction::Keep => "",
                 AccessAction::Remove => " is removed",
                 AccessAction::Skip => " is left out",
+                _ => "",
             };
             text.push_str(&unwrapped_entry(&kind.to_string(), &format!("{name}{state}: {detail}")));
         }

@@ -8,7 +8,8 @@ use axum::extract::{Request, State};
 use kvadmin::access::{self, AccessPlan, AccessRejection};
 use kvadmin::view::View;
 use kvapi::access::{
-    ACCESS_PATH, AccessReport, COPY_ACCESS_PATH, CopyAccess, CurrentAccess, DeclareAccess,
+    ACCESS_PATH, AccessReport, COPY_ACCESS_PATH, CopyAccessRequest, CurrentAccess,
+    DeclareAccessRequest,
 };
 use kvcore::Level;
 use kvcore::cluster::{AccessTokenId, ClusterState};
@@ -40,12 +41,9 @@ pub async fn current_access(
     let confirmed = app.service().verify_view().await;
     let view = app.service().view().ok_or_else(not_initialised)?;
 
-    Ok(Json(CurrentAccess {
-        list: access::list_of(&view.state),
-        revision: view.state.revision.get(),
-        confirmed,
-        now_ms: app.service().clock_ms(),
-    }))
+    let list = access::list_of(&view.state);
+    let now_ms = app.service().clock_ms();
+    Ok(Json(CurrentAccess::new(list, view.state.revision.get(), confirmed, now_ms)))
 }
 
 /// Declare tokens by their fingerprints, rate limits and quotas, as `kvctl apply` does.
@@ -54,7 +52,7 @@ pub async fn current_access(
 #[utoipa::path(
     post,
     path = ACCESS_PATH,
-    request_body = DeclareAccess,
+    request_body = DeclareAccessRequest,
     responses((status = 200, description = "What was done", body = AccessReport))
 )]
 pub async fn declare_access(
@@ -64,7 +62,7 @@ pub async fn declare_access(
     Deadline(deadline): Deadline,
     request: Request,
 ) -> Result<Json<AccessReport>, ApiError> {
-    let request: DeclareAccess = json(request, &app, BODY_BYTES_MAX).await?;
+    let request: DeclareAccessRequest = json(request, &app, BODY_BYTES_MAX).await?;
     let view = base_view(&app, deadline).await?;
 
     let plan = access::declare(&view.state, &request, token_of(&app, &caller));
@@ -77,7 +75,7 @@ pub async fn declare_access(
 #[utoipa::path(
     post,
     path = COPY_ACCESS_PATH,
-    request_body = CopyAccess,
+    request_body = CopyAccessRequest,
     responses((status = 200, description = "What was done", body = AccessReport))
 )]
 pub async fn copy_access(
@@ -88,7 +86,7 @@ pub async fn copy_access(
     request: Request,
 ) -> Result<Json<AccessReport>, ApiError> {
     let headers = request.headers().clone();
-    let request: CopyAccess = json(request, &app, BODY_BYTES_MAX).await?;
+    let request: CopyAccessRequest = json(request, &app, BODY_BYTES_MAX).await?;
     claims::require(&app, &caller, &headers, deadline).await?;
     let view = base_view(&app, deadline).await?;
 
@@ -139,7 +137,7 @@ async fn execute(
         app.admin().confirm_view(deadline).await;
     }
 
-    Ok(Json(AccessReport { entries: plan.entries, checks_tokens: app.credentials().is_some() }))
+    Ok(Json(AccessReport::new(plan.entries, app.credentials().is_some())))
 }
 
 /// Returns the token that a caller depends on. An operator without a stored token uses the initial one.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use chrono::DateTime;
-use kvapi::access::{ENTRIES_MAX, PREFIX_BYTES_MAX, TokenRecord};
+use kvapi::access::{ENTRIES_MAX, PREFIX_BYTES_MAX, StoreTokenRequest};
 use kvapi::moment::utc_millis;
 use kvapi::quotas::QuotaRequest;
 use kvapi::rate_limits::RateLimit;
@@ -21,7 +21,7 @@ use crate::output::{key_of, printable};
 /// The validated sections. `None` stands for a section that the file lacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeclaredAccess {
-    pub(super) tokens: Option<Vec<TokenRecord>>,
+    pub(super) tokens: Option<Vec<StoreTokenRequest>>,
     pub(super) limits: Option<Vec<RateLimit>>,
     pub(super) quotas: Option<Vec<QuotaRequest>>,
 }
@@ -92,7 +92,8 @@ impl DeclaredAccess {
     pub fn to_toml(&self) -> String {
         let mut text = String::new();
 
-        for TokenRecord { name, fingerprint, scopes, expires_at_ms } in self.tokens.iter().flatten()
+        for StoreTokenRequest { name, fingerprint, scopes, expires_at_ms, .. } in
+            self.tokens.iter().flatten()
         {
             text.push_str("\n[[tokens]]\n");
             text.push_str(&string_line("name", Some(name)));
@@ -142,8 +143,8 @@ fn format_count(count: u64) -> String {
     if i64::try_from(count).is_ok() { count.to_string() } else { format!("\"{count}\"") }
 }
 
-fn parse_tokens(raw: &[RawToken]) -> Result<Vec<TokenRecord>, Invalid> {
-    let mut tokens: Vec<TokenRecord> = Vec::new();
+fn parse_tokens(raw: &[RawToken]) -> Result<Vec<StoreTokenRequest>, Invalid> {
+    let mut tokens: Vec<StoreTokenRequest> = Vec::new();
 
     for token in raw {
         let name =
@@ -170,12 +171,13 @@ fn parse_tokens(raw: &[RawToken]) -> Result<Vec<TokenRecord>, Invalid> {
         }
         scopes.check().map_err(|reason| invalid(token.name.span(), &reason))?;
 
-        let record = TokenRecord {
-            name: name.clone(),
-            fingerprint: format_fingerprint(id, &hash),
+        let expires_at_ms = optional("expires", &token.expires, parse_time)?;
+        let record = StoreTokenRequest::new(
+            name.clone(),
+            format_fingerprint(id, &hash),
             scopes,
-            expires_at_ms: optional("expires", &token.expires, parse_time)?,
-        };
+            expires_at_ms,
+        );
         if tokens.iter().any(|other| other.name == name || other.id() == record.id()) {
             return Err(invalid(token.name.span(), "its name or fingerprint is declared twice"));
         }

@@ -53,11 +53,11 @@ pub(super) fn constrain_bodies(api: &mut Value) {
     let prefixes = ["read", "write"].map(|name| required(name, json!({"minItems": 1})));
     let permission = any(prefixes.into_iter().chain(["metrics", "view", "admin"].map(enabled)));
     constrain(&mut schemas["CreateToken"], "object", required("scopes", permission.clone()));
-    constrain(&mut schemas["TokenRecord"], "object", required("scopes", permission));
+    constrain(&mut schemas["StoreTokenRequest"], "object", required("scopes", permission));
 
     constrain(&mut schemas["QuotaRequest"], "object", either("prefix", "prefix_b64"));
 
-    for schema in ["AccessList", "DeclareAccess"] {
+    for schema in ["AccessList", "DeclareAccessRequest"] {
         let limit = &mut schemas[schema]["properties"]["rate_limits"]["items"];
         constrain(limit, "object", either("prefix", "prefix_b64"));
     }
