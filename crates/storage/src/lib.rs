@@ -48,6 +48,7 @@ mod periodic;
 mod pressure;
 mod read_point;
 mod readahead;
+mod sample;
 mod set_aside;
 mod sidecar;
 mod small_files;

@@ -293,7 +293,7 @@ pub(super) fn scan_options(range: KeyRange) -> ReadOptions {
     options
 }
 
-/// Options for reading only the start of a range.
+/// Options for reading only the first or the last rows of a range.
 pub(super) fn peek_options(range: KeyRange) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(range.from);

@@ -7,14 +7,14 @@
 
 use std::time::Instant;
 
-use rocksdb::ReadOptions;
-
 use super::scale;
 use super::sketch::KeySketch;
 use super::tally::{Tallier, Tally};
 use crate::database::Database;
-use crate::inspect::{DeletedRanges, KeyVersion, visit_versions};
+use crate::inspect::KeyVersion;
 use crate::keys::{DATA_PREFIX_BYTES, Family, KeyRange};
+use crate::read_point::peek_options;
+use crate::sample::{read_blob, read_run};
 
 /// The table bytes of a run. RocksDB knows them only to a block.
 pub(super) const RUN_BYTES: u64 = 128 << 10;
@@ -167,30 +167,17 @@ impl Run {
         keys: &mut KeySketch,
         until: Instant,
     ) -> RunEnd {
-        let from = self.rest.from.clone();
         let mut end = RunEnd::RangeEnded;
-        let mut unchecked_bytes = 0;
+        let mut checked_bytes = 0;
 
-        let is_readable = visit_versions(database, &from, DeletedRanges::Skip, &mut |version| {
-            let is_overwritten = unchecked_bytes > 0 && version.key == self.rest.from;
-            if is_overwritten {
-                unchecked_bytes += version.table_bytes;
-                return true;
-            }
-            if *version.key >= *self.rest.to {
-                return false;
-            }
-
-            version.key.clone_into(&mut self.rest.from);
-            if unchecked_bytes >= CHECK_BYTES {
-                unchecked_bytes = 0;
-                if let Some(reason) = self.reason_to_stop(database, until) {
+        let rest = read_run(database, self.rest.clone(), |version, row_bytes| {
+            if row_bytes - checked_bytes >= CHECK_BYTES {
+                checked_bytes = row_bytes;
+                if let Some(reason) = self.reason_to_stop(database, version.key, until) {
                     end = reason;
                     return false;
                 }
             }
-            unchecked_bytes += version.table_bytes;
-
             if version.is_tombstone {
                 return true;
             }
@@ -209,12 +196,14 @@ impl Run {
             true
         });
 
-        if is_readable { end } else { RunEnd::Failed }
+        let Some(rest) = rest else { return RunEnd::Failed };
+        self.rest = rest;
+        end
     }
 
-    fn reason_to_stop(&self, database: &Database, until: Instant) -> Option<RunEnd> {
+    fn reason_to_stop(&self, database: &Database, next: &[u8], until: Instant) -> Option<RunEnd> {
         if self.is_sample {
-            let read = KeyRange { from: self.start.clone(), to: self.rest.from.clone() };
+            let read = KeyRange { from: self.start.clone(), to: next.to_vec() };
             let run_bytes = database.table_bytes(Family::Data, &read);
             if run_bytes >= RUN_BYTES {
                 return Some(RunEnd::LongEnough(run_bytes));
@@ -229,15 +218,11 @@ impl BlobSample {
     fn uncompressed_bytes(&mut self, database: &Database, version: KeyVersion<'_>) -> u64 {
         self.seen += 1;
 
-        if self.seen.is_power_of_two() && self.stored < self.stored_max {
-            let family = database.family(Family::Data);
-            if let Ok(Some(record)) =
-                database.inner.db.get_pinned_cf_opt(family, version.key, &uncached())
-            {
-                self.bytes += record.len() as u64;
-                self.stored += version.blob_bytes;
-                return record.len() as u64;
-            }
+        let is_due = self.seen.is_power_of_two() && self.stored < self.stored_max;
+        if is_due && let Some(record) = read_blob(database, version.key) {
+            self.bytes += record.len() as u64;
+            self.stored += version.blob_bytes;
+            return record.len() as u64;
         }
 
         scale(version.blob_bytes, self.bytes, self.stored).max(version.blob_bytes)
@@ -245,8 +230,7 @@ impl BlobSample {
 }
 
 fn last_key(database: &Database, range: &KeyRange) -> Option<Vec<u8>> {
-    let mut options = uncached();
-    options.set_iterate_range(range.from.clone()..range.to.clone());
+    let mut options = peek_options(range.clone());
     options.set_max_skippable_internal_keys(TOMBSTONES_MAX);
 
     let mut rows = database.inner.db.raw_iterator_cf_opt(database.family(Family::Data), options);
@@ -261,10 +245,4 @@ fn key_between(first: &[u8], last: &[u8]) -> Option<Vec<u8>> {
     let low = first.get(shared).copied().unwrap_or(0);
 
     Some([&last[..shared], &[high - high.checked_sub(low)? / 2]].concat())
-}
-
-fn uncached() -> ReadOptions {
-    let mut options = ReadOptions::default();
-    options.fill_cache(false);
-    options
 }

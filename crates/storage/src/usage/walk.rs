@@ -8,12 +8,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvcore::partition::RecordHead;
-use rocksdb::ReadOptions;
 
 use super::{Amount, Breakdown, ReplicaAt, UsageQuery, range_of};
-use crate::Database;
 use crate::inspect::{DeletedRanges, KeyVersion, visit_versions};
 use crate::keys::{DATA_PREFIX_BYTES, Family, KeyRange};
+use crate::{Database, sample};
 
 /// The uncompressed size of a run. RocksDB knows table bytes only to a block.
 const RUN_BYTES: u64 = 128 << 10;
@@ -38,7 +37,6 @@ pub(super) struct Walk<'a> {
 struct Run {
     /// The group and the amount of each section, in order.
     sections: Vec<(Bytes, Amount)>,
-    row_bytes: u64,
     /// Whether the run has keys that may be unlike the following keys.
     is_mixed: bool,
     has_more: bool,
@@ -118,29 +116,16 @@ impl<'a> Walk<'a> {
     }
 
     fn read_run(&mut self, breakdown: &mut Breakdown) -> Option<Run> {
-        let from = self.rest.from.clone();
         let mut run = Run::default();
 
-        let is_readable =
-            visit_versions(self.database, &from, DeletedRanges::Skip, &mut |version| {
-                let is_overwritten = run.row_bytes > 0 && version.key == self.rest.from;
-                if !is_overwritten {
-                    if *version.key >= *self.rest.to {
-                        return false;
-                    }
-
-                    version.key.clone_into(&mut self.rest.from);
-                    run.has_more = run.row_bytes >= RUN_BYTES;
-                    if run.has_more {
-                        return false;
-                    }
-                    self.add_row(version, &mut run, breakdown);
-                }
-
-                run.row_bytes += version.table_bytes;
-                true
-            });
-        is_readable.then_some(run)
+        self.rest = sample::read_run(self.database, self.rest.clone(), |version, row_bytes| {
+            run.has_more = row_bytes >= RUN_BYTES;
+            if !run.has_more {
+                self.add_row(version, &mut run, breakdown);
+            }
+            !run.has_more
+        })?;
+        Some(run)
     }
 
     fn add_row(&mut self, version: KeyVersion<'_>, run: &mut Run, breakdown: &mut Breakdown) {
@@ -185,11 +170,7 @@ impl<'a> Walk<'a> {
     }
 
     fn read_blob(&mut self, version: KeyVersion<'_>) -> Option<Amount> {
-        let mut options = ReadOptions::default();
-        options.fill_cache(false);
-        let family = self.database.family(Family::Data);
-        let record =
-            self.database.inner.db.get_pinned_cf_opt(family, version.key, &options).ok()??;
+        let record = sample::read_blob(self.database, version.key)?;
 
         let amount = self.amount_of(&version.key[DATA_PREFIX_BYTES..], &record);
         self.blobs.bytes_read += version.blob_bytes;
