@@ -135,6 +135,7 @@ mod tests {
                 "kvctl",
                 &[
                     "placement",
+                    "kvadmin",
                     "kvapi",
                     "kvinput",
                     "retry",

@@ -2,7 +2,6 @@
 //!
 //! Data goes to stdout and everything else to stderr. The exit code identifies the kind of failure.
 
-mod capacity;
 mod cli;
 mod commands;
 mod credentials;

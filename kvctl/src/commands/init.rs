@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvadmin::capacity;
 use kvapi::closure::ClosureState;
 use kvapi::seeds::SeedState;
 use kvapi::{Client, ClientError, InitAnswer, InitRequest, RedundancyStatus};
 use placement::TokenPolicy;
 
-use crate::capacity;
 use crate::commands::migrate::throttle;
 use crate::credentials::Credentials;
 use crate::exit::{Exit, Failure};

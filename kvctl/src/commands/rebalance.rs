@@ -1,11 +1,12 @@
 //! `kvctl rebalance`: evens out bytes and requests.
 
+use kvadmin::status::phrases::balance_with_key;
 use kvapi::balance::{Measure, PLAN_REBALANCE_PATH, RebalanceRequest};
 use kvapi::plans::{MIGRATIONS_PATH, Migrations};
 use serde_json::json;
 
 use crate::commands::change::{ApplyArgs, proceed, request_at, unstage};
-use crate::commands::status::{balance_with_key, fetch_balance};
+use crate::commands::status::fetch_balance;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::input::parse_amount;

@@ -1,11 +1,11 @@
 //! `kvctl reopen`: opens a cluster that is being filled or is retired.
 
+use kvadmin::status::phrases::read_only_period;
 use kvapi::claim::{MIRROR_KEY, RESTORE_KEY};
 use kvapi::closure::{ClosureState, ClosureStatus};
 use kvapi::upkeep::{READ_ONLY_PATH, ReadOnlyAnswer, ReadOnlyRequest};
 use kvapi::{Client, GetOptions, Precondition};
 
-use crate::commands::status::read_only_period;
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format};

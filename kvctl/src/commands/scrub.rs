@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use comfy_table::Cell;
+use kvadmin::status::phrases::has_alarm;
 use kvapi::Client;
 use kvapi::alarms::AlarmKind;
 use kvapi::scrub::{
@@ -14,7 +15,6 @@ use kvapi::scrub::{
 };
 use placement::{NodeName, PartitionId};
 
-use super::status::has_alarm;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::unless_interrupted;

@@ -3,10 +3,12 @@
 
 mod watch;
 
-use std::collections::BTreeMap;
-
 use comfy_table::Cell;
-use kvapi::admin::{RedundancyStatus, Usage};
+use kvadmin::status::phrases::{
+    balance_with_key, catching_up, has_alarm, names, read_only_period, unfinished_upgrade,
+    zones_achieved,
+};
+use kvapi::admin::Usage;
 use kvapi::alarms::{ActiveAlarm, AlarmKind, WarningKind};
 use kvapi::balance::{BALANCE_PATH, BalanceReport};
 use kvapi::changes::Recording;
@@ -16,7 +18,6 @@ use kvapi::plans::{MoveStage, PlanPhase, PlanSummary};
 use kvapi::scrub::UnreadablePartition;
 use kvapi::warnings::Warning;
 use kvapi::{Alarm, Client, ClusterStatus, NodeCondition, NodeInfo, NodeStage, NodeStatus};
-use placement::NodeName;
 use serde::Serialize;
 
 use crate::commands::plan::bytes;
@@ -179,11 +180,6 @@ pub async fn fetch_balance(client: &Client) -> Option<BalanceReport> {
     client.ask(BALANCE_PATH).await.ok()
 }
 
-pub fn balance_with_key(balance: &BalanceReport) -> String {
-    let key = balance.hot_key.as_ref().map(|it| format!("; the hot key is `{it}`"));
-    format!("{}{}", balance.detail, key.unwrap_or_default())
-}
-
 fn backup_line(last: LastBackup) -> String {
     match last.age_ms.zip(last.began_ms) {
         Some((age_ms, began_ms)) => entry(
@@ -279,72 +275,6 @@ fn describe_replicas(status: &ClusterStatus) -> String {
         replicas.push_str(&catching_up(status));
     }
     replicas
-}
-
-fn names(names: &[NodeName]) -> String {
-    names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(" ")
-}
-
-pub fn read_only_period(status: &ClusterStatus) -> Option<String> {
-    Some(match status.read_only_until_ms? {
-        u64::MAX => "until `kvctl read-only off`".to_owned(),
-        until_ms => format!("until {}", output::utc(until_ms)),
-    })
-}
-
-pub fn unfinished_upgrade(status: &ClusterStatus) -> Option<String> {
-    match status.upgrade.as_ref().map(|it| it.waiting_for.as_slice()) {
-        None => {
-            let infos = status.nodes.iter().filter_map(|node| node.info.as_ref());
-            mixed_versions(infos.map(|it| (it.name.as_str(), it.version.as_str())))
-        }
-        Some([]) => Some("all nodes are upgraded: `kvctl upgrade finish`".to_owned()),
-        Some(nodes) => Some(format!(
-            "these nodes run an older version or are not responding: {}",
-            names(nodes)
-        )),
-    }
-}
-
-/// Lists the nodes of each version, if there are several. Releases can share a feature level, and
-/// the cluster then reports no upgrade.
-fn mixed_versions<'a>(versions: impl IntoIterator<Item = (&'a str, &'a str)>) -> Option<String> {
-    let mut nodes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (name, version) in versions {
-        nodes.entry(version).or_default().push(name);
-    }
-    let parts: Vec<_> =
-        nodes.iter().map(|(version, names)| format!("{version} on {}", names.join(", "))).collect();
-    (parts.len() > 1).then(|| format!("nodes run different versions: {}", parts.join("; ")))
-}
-
-pub fn has_alarm(status: &ClusterStatus, node: &NodeName, kind: AlarmKind) -> bool {
-    let info = status.nodes.iter().filter(|it| it.name == *node).flat_map(|it| &it.info);
-    info.flat_map(|it| &it.alarms).any(|it| it.code == kind.code())
-}
-
-/// Formats a suffix with the live nodes that are behind, such as `: n3 is catching up on 12`.
-pub fn catching_up(status: &ClusterStatus) -> String {
-    let behind = status.availability.nodes_behind.iter();
-    let state = |name| {
-        let states = [(AlarmKind::NodeStalled, "stalled"), (AlarmKind::UnreadableData, "damaged")];
-        let alarmed = states.into_iter().find(|(kind, _)| has_alarm(status, name, *kind));
-        alarmed.map_or("catching up", |(_, state)| state)
-    };
-    let parts: Vec<_> =
-        behind.map(|(name, count)| format!("{name} is {} on {count}", state(name))).collect();
-    if parts.is_empty() { String::new() } else { format!(": {}", parts.join(", ")) }
-}
-
-/// Formats the minimum number of zones per partition: `3 zones`, or `2 of 3 zones` if more are
-/// possible.
-pub fn zones_achieved(redundancy: &RedundancyStatus) -> String {
-    let achieved = redundancy.zones_achieved_min;
-    let possible = redundancy.zones_possible;
-    match achieved < possible {
-        true => format!("{achieved} of {}", output::count(possible, "zone")),
-        false => output::count(achieved, "zone"),
-    }
 }
 
 /// Formats the staged changes and the plan in progress.
@@ -524,16 +454,4 @@ pub fn find_node<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a NodeSt
     found.ok_or_else(|| {
         Failure::new(Exit::NotFound, format!("node {name} not found")).with_hint("kvctl node ls")
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn versions_are_listed_only_if_they_differ() {
-        assert_eq!(mixed_versions([("n1", "0.4.0"), ("n2", "0.4.0")]), None);
-        let line = mixed_versions([("n1", "0.4.1"), ("n2", "0.4.0"), ("n3", "0.4.1")]).unwrap();
-        assert!(line.contains("0.4.0 on n2; 0.4.1 on n1, n3"), "{line}");
-    }
 }

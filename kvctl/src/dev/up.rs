@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use comfy_table::Cell;
+use kvadmin::capacity;
 use kvapi::{Client, ClientError, ClientOptions, Endpoint, InitRequest, ProblemCode};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -14,7 +15,6 @@ use tokio::time::Instant;
 
 use super::layout::{DevNode, Layout, Manifest};
 use super::{process, wait};
-use crate::capacity;
 use crate::exit::{Exit, Failure};
 use crate::interrupts::Interrupts;
 use crate::output::{self, Format, note, shell_word};

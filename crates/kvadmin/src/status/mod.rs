@@ -15,6 +15,7 @@ pub mod measurements;
 pub mod nodes;
 pub mod outpaced;
 pub mod partitions;
+pub mod phrases;
 pub mod plans;
 pub mod preconditions;
 pub mod preview;

@@ -1,5 +1,6 @@
 //! Formats names for use in messages.
 
+pub use kvapi::words::count;
 use placement::PartitionId;
 
 /// Maximum number of names in a list. The rest are counted.
@@ -21,14 +22,6 @@ pub fn sorted(names: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut names: Vec<String> = names.into_iter().collect();
     names.sort();
     names
-}
-
-/// `1 partition`, `2 partitions`.
-pub fn count(number: impl Into<u64>, noun: &str) -> String {
-    match number.into() {
-        1 => format!("1 {noun}"),
-        number => format!("{number} {noun}s"),
-    }
 }
 
 /// Formats a list of partition numbers, truncated if it is long.

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use kvadmin::capacity;
 use kvapi::plans::{ChangeRequest, StartPlanRequest};
 use placement::{Epoch, NodeName, NodeSpec, NodeState, Zone};
 
 use super::file::{ClusterFile, DeclaredNode};
 use super::observation::Observation;
 use super::settings::Setting;
-use crate::capacity;
 use crate::exit::{Exit, Failure};
 
 /// What separates a cluster from its file.

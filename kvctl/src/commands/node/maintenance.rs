@@ -1,11 +1,11 @@
 //! `kvctl node maintenance`.
 
+use kvadmin::status::phrases::has_alarm;
 use kvapi::ClusterStatus;
 use kvapi::alarms::AlarmKind;
 use kvapi::upkeep::{MAINTENANCE_PATH, MaintenanceAnswer, MaintenanceRequest};
 use placement::NodeName;
 
-use crate::commands::status::has_alarm;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format};

@@ -88,6 +88,15 @@ fn migrations(plans: &[serde_json::Value]) -> Migrations {
     serde_json::from_value(json!({ "plans": plans })).expect("plans")
 }
 
+/// Returns the alarms as an overview lists them. A detail begins with the name of its node.
+fn alarms_in(status: &ClusterStatus) -> Vec<ActiveAlarm> {
+    let complete = |alarm: &Alarm| {
+        let node = status.nodes.iter().find(|node| alarm.detail.starts_with(node.name.as_str()));
+        ActiveAlarm::new(alarm.clone(), node)
+    };
+    status.alarms.iter().map(complete).collect()
+}
+
 fn verdict_and_detail(line: &Line) -> (Verdict, &str) {
     (line.verdict, line.detail.as_str())
 }
@@ -108,7 +117,7 @@ fn a_healthy_cluster_passes_every_check() {
         digests(&none),
         disks(&status),
         timing::clocks(&status),
-        alarms(&overview::alarms_in(&status)),
+        alarms(&alarms_in(&status)),
     ];
     for line in lines {
         assert_eq!(line.verdict, Verdict::Pass, "{line:?}");
@@ -133,7 +142,7 @@ fn a_dead_node_is_reported_once() {
         (Verdict::Pass, "all nodes that are up have adopted epoch 1")
     );
     assert_eq!(
-        verdict_and_detail(&alarms(&overview::alarms_in(&status))),
+        verdict_and_detail(&alarms(&alarms_in(&status))),
         (Verdict::Pass, "no other alarms")
     );
     assert_eq!(partitions(&status).verdict, Verdict::Pass);
@@ -179,12 +188,12 @@ fn a_node_with_misplaced_replicas_is_reported() {
     );
     assert_eq!(verdict_and_detail(&disks(&status)), (Verdict::Warn, "n3 has only 3 B free (3%)"));
     assert_eq!(
-        verdict_and_detail(&alarms(&overview::alarms_in(&status))),
+        verdict_and_detail(&alarms(&alarms_in(&status))),
         (Verdict::Fail, "bad-view: n3: odd")
     );
     for (code, verdict) in [("locks-stuck", Verdict::Fail), ("backup-without-cut", Verdict::Warn)] {
         status.alarms = vec![Alarm { code: code.to_owned(), detail: "n3: odd".to_owned() }];
-        assert_eq!(verdict_and_detail(&alarms(&overview::alarms_in(&status))).0, verdict, "{code}");
+        assert_eq!(verdict_and_detail(&alarms(&alarms_in(&status))).0, verdict, "{code}");
     }
     // While a plan is moving, extra replicas are expected.
     let mut copied = a_move(9, "copying", false);
@@ -233,7 +242,7 @@ fn exactly_the_critical_alarms_fail_their_check() {
         status.nodes[1].info.as_mut().unwrap().disk_ok = kind != AlarmKind::DiskFull;
         status.nodes[1].info.take_if(|_| kind == AlarmKind::NodeDown);
 
-        let lines = [nodes(&status), disks(&status), alarms(&overview::alarms_in(&status))];
+        let lines = [nodes(&status), disks(&status), alarms(&alarms_in(&status))];
         let findings = lines.iter().filter(|line| line.verdict != Verdict::Pass);
         let findings: Vec<_> =
             findings.map(|line| (&*line.check, line.verdict == Verdict::Fail)).collect();

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use kvapi::ClusterStatus;
-use kvapi::plans::{Migrations, MoveStage, PlanPhase, PlanRecord};
+use kvapi::moment::utc;
+use kvapi::plans::{Migrations, MoveRecord, MoveStage, PlanPhase, PlanRecord};
+use kvapi::words::count;
 
 use super::{Line, Verdict};
-use crate::output::{self, count};
 
 /// Returns whether a plan may still add or remove replicas.
 pub(super) fn is_open(plan: &PlanRecord) -> bool {
@@ -27,8 +28,13 @@ pub(super) fn plans(status: &ClusterStatus, migrations: &Migrations) -> Line {
     let mut in_progress = Vec::new();
     for plan in migrations.plans.iter().filter(|plan| is_open(plan)) {
         let id = plan.id;
-        let BlockedMoves { retiring: old_replicas, serving: kept, earlier: blocked } =
-            BlockedMoves::of(plan);
+        // Once the new owner serves, a blocked move only delays deleting the old replica. That is
+        // harmless during the grace period.
+        let is_blocked = |moved: &&MoveRecord| moved.stage == MoveStage::Blocked;
+        let old_replicas = plan.at(MoveStage::Retiring).filter(is_blocked).count();
+        let kept = plan.at(MoveStage::Serving).filter(is_blocked).count();
+        let blocked = plan.moves.iter().filter(is_blocked).count() - old_replicas - kept;
+
         if old_replicas > 0 {
             let detail = format!(
                 "plan {id} cannot delete its old replicas yet ({old_replicas}): `kvctl migrate why`"
@@ -63,30 +69,7 @@ pub(super) fn plans(status: &ClusterStatus, migrations: &Migrations) -> Line {
         true => "none in progress".to_owned(),
         false => in_progress.join("; "),
     };
-    Line::new("plans", &findings, pass_detail)
-}
-
-/// The numbers of a plan's blocked moves, by step.
-///
-/// Once the new owner serves, a blocked move only delays deleting the old replica. That is
-/// harmless during the grace period.
-struct BlockedMoves {
-    retiring: usize,
-    serving: usize,
-    /// Moves whose new owner does not serve yet.
-    earlier: usize,
-}
-
-impl BlockedMoves {
-    fn of(plan: &PlanRecord) -> Self {
-        let blocked = plan.moves.iter().filter(|moved| moved.stage == MoveStage::Blocked);
-        let steps: Vec<_> = blocked.map(|moved| moved.step).collect();
-        let in_step = |wanted| steps.iter().filter(|step| **step == Some(wanted)).count();
-
-        let retiring = in_step(MoveStage::Retiring);
-        let serving = in_step(MoveStage::Serving);
-        Self { retiring, serving, earlier: steps.len() - retiring - serving }
-    }
+    Line::new("plans", findings, pass_detail)
 }
 
 /// Describes what an open plan is doing. `kept` counts the moves that are blocked while serving.
@@ -98,7 +81,7 @@ fn describe_open(plan: &PlanRecord, kept: usize) -> String {
             "plan {id} is in effect, but cannot delete its old replicas yet ({kept}): `kvctl migrate why`"
         ),
         (PlanPhase::Published, Some(at)) => {
-            format!("plan {id} is in effect, old replicas are kept until {}", output::utc(at))
+            format!("plan {id} is in effect, old replicas are kept until {}", utc(at))
         }
         (PlanPhase::Aborted, _) => {
             format!("plan {id} was aborted and is deleting its new replicas")
@@ -156,5 +139,5 @@ pub(super) fn digests(migrations: &Migrations) -> Line {
             count(compared, "moved replica")
         ),
     };
-    Line::new("digests", &findings, pass_detail)
+    Line::new("digests", findings, pass_detail)
 }

@@ -1,9 +1,9 @@
 //! Checks of wall clocks, and of disk and link latency against the election timeout.
 
 use kvapi::ClusterStatus;
+use kvapi::words::{count, span};
 
 use super::{Line, Verdict, node_reports, responded_suffix};
-use crate::output::{count, span};
 
 /// Tolerated wall clock offset. It includes the time needed to query the nodes.
 const CLOCK_OFFSET_MS_MAX: u64 = 2000;
@@ -17,7 +17,7 @@ pub(super) fn timeouts(status: &ClusterStatus) -> Line {
         0 => "unknown".to_owned(),
         millis => format!("no disk or link is too slow for the election timeout of {millis} ms"),
     };
-    Line::new("timeouts", &findings.collect::<Vec<_>>(), pass_detail)
+    Line::new("timeouts", findings, pass_detail)
 }
 
 pub(super) fn clocks(status: &ClusterStatus) -> Line {
@@ -34,7 +34,6 @@ pub(super) fn clocks(status: &ClusterStatus) -> Line {
     };
     let findings = wrong.into_iter().map(|it| (Verdict::Fail, it));
     let changes = status.timing.clock_changes.iter().map(|it| (Verdict::Warn, it.clone()));
-    let findings: Vec<_> = findings.chain(changes).collect();
 
     let mut pass_detail = match times.len() {
         1 if status.nodes.len() > 1 => "not compared: only one node responded".to_owned(),
@@ -45,7 +44,7 @@ pub(super) fn clocks(status: &ClusterStatus) -> Line {
         let ahead = span(status.timing.partitions_ahead_ms);
         pass_detail.push_str(&format!("; the time of {partitions} is up to {ahead} ahead"));
     }
-    Line::new("clocks", &findings, pass_detail)
+    Line::new("clocks", findings.chain(changes), pass_detail)
 }
 
 /// Describes each clock that differs from the median, with which most clocks agree.

@@ -1,8 +1,7 @@
 //! Sizing guidance: the number of nodes and the amount of data that a partition count supports.
 
+use kvapi::words::{bytes, count};
 use placement::PartitionBits;
-
-use crate::output::{bytes, count};
 
 /// A new cluster gets this many partitions per node, which keeps the busiest node about 3 % above the mean.
 const PARTITIONS_PER_NODE: u32 = 30;
@@ -114,7 +113,7 @@ mod tests {
 
     #[test]
     fn the_choice_follows_the_table_in_the_sizing_guide() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/sizing.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/sizing.md");
         let page = std::fs::read_to_string(path).unwrap();
         let mut expected = PARTITIONS_DEFAULT;
         let mut nodes_min = 1;
