@@ -19,7 +19,7 @@ use crate::stage::{Stage, Step, Transition};
 
 /// The limit on concurrent transfers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Budget {
+pub struct MoveBudget {
     /// Applies separately to a node's incoming and outgoing transfers.
     pub moves_per_node: u32,
     /// The rate limit of each node and direction.
@@ -38,7 +38,7 @@ const PARALLEL_RATE_MIN: u64 = 24 << 20;
 const SHARED_BYTES_MAX: u64 = 64 << 20;
 const SHARED_MOVES_MAX: u32 = 8;
 
-impl Budget {
+impl MoveBudget {
     /// Returns the budget scaled up so that small partitions share a slot. Partitions have similar
     /// sizes, so the plan's completed transfers serve as the estimate.
     #[must_use]
@@ -105,7 +105,7 @@ impl Traffic {
 /// the snapshot source.
 pub fn admit(
     plan: &Plan,
-    budget: Budget,
+    budget: MoveBudget,
     holders: impl Fn(&Move) -> Vec<NodeId>,
 ) -> Vec<(MoveId, Transition)> {
     if plan.paused || !plan.is_moving() {

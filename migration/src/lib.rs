@@ -36,7 +36,7 @@ mod why;
 pub use advance::{
     Advance, AdvanceContext, Progress, comparison_useful_from, next_advance, verification_wanted,
 };
-pub use budget::{BYTES_AHEAD_MAX, Budget, admit};
+pub use budget::{BYTES_AHEAD_MAX, MoveBudget, admit};
 pub use comparison::ComparisonRoles;
 pub use estimate::{Estimate, Meter, transferred_bytes};
 pub use gate::{Gate, PublishObstacle, RetireObstacle, may_publish, may_retire};

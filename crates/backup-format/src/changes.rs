@@ -27,7 +27,7 @@ pub struct Point {
     pub number: u64,
     /// The checksum of the previous change file.
     pub previous: Option<ChunkId>,
-    pub history: History,
+    pub history: HistoryStart,
     /// The point has every write that was acknowledged before this time, in Unix milliseconds.
     pub began_ms: u64,
     /// It has no write that was sent after this time.
@@ -55,9 +55,9 @@ pub struct Point {
     pub may_be_overwritten: bool,
 }
 
-/// A period in which the cluster has lost no write. Only versions of the same history can be compared.
+/// The start of a history: a period in which the cluster has lost no write. Only versions of the same history can be compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct History {
+pub struct HistoryStart {
     /// The number of the first point.
     pub first: u64,
     pub began_ms: u64,

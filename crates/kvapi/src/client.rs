@@ -67,7 +67,7 @@ use placement::{Epoch, PartitionId};
 
 use crate::claim::Claim;
 use crate::headers::{Consistency, Precondition, ReadCondition};
-use crate::history::History;
+use crate::history::ClusterPin;
 use crate::ttl::Ttl;
 
 pub use contents::Contents;
@@ -258,7 +258,7 @@ pub struct Client {
     shared: Arc<Shared>,
     claim: Option<Claim>,
     bypasses_closure: bool,
-    pinned: Option<History>,
+    pinned: Option<ClusterPin>,
     deadline: Duration,
     multiplexes: bool,
     idempotency_key: Option<Arc<IdempotencyKey>>,
@@ -400,12 +400,12 @@ impl Client {
     ///
     /// [`ProblemCode::Conflict`]: crate::ProblemCode::Conflict
     #[must_use]
-    pub fn pinned_to(&self, history: History) -> Self {
+    pub fn pinned_to(&self, history: ClusterPin) -> Self {
         Self { pinned: Some(history), ..self.clone() }
     }
 
     /// The cluster and history that this handle is pinned to.
-    pub fn pinned(&self) -> Option<History> {
+    pub fn pinned(&self) -> Option<ClusterPin> {
         self.pinned
     }
 

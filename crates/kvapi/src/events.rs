@@ -1,4 +1,4 @@
-//! The history of a cluster: `/v1/admin/events`.
+//! The event journal of a cluster: `/v1/admin/events`.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -15,14 +15,14 @@ pub const KV_CLUSTER: HeaderName = HeaderName::from_static("kv-cluster");
 /// A cluster, and optionally one of its histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct History {
+pub struct ClusterPin {
     /// The cluster's ID.
     pub cluster: u128,
     /// How many times partitions were recovered without a majority. `None` matches any number.
     pub recoveries: Option<u64>,
 }
 
-impl History {
+impl ClusterPin {
     /// Identifies a cluster after this many recoveries, or after any number if `None`.
     #[must_use]
     pub fn new(cluster: u128, recoveries: Option<u64>) -> Self {
@@ -55,7 +55,7 @@ impl History {
     }
 }
 
-impl fmt::Display for History {
+impl fmt::Display for ClusterPin {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}", Uuid::from_u128(self.cluster))?;
         self.recoveries.map_or(Ok(()), |recoveries| write!(formatter, ".{recoveries}"))
@@ -68,12 +68,12 @@ mod tests {
 
     #[test]
     fn only_the_exact_form_is_parsed() {
-        for history in [History::new(0xab, None), History::new(u128::MAX, Some(3))] {
-            assert_eq!(History::parse(&history.header()), Some(history));
+        for history in [ClusterPin::new(0xab, None), ClusterPin::new(u128::MAX, Some(3))] {
+            assert_eq!(ClusterPin::parse(&history.header()), Some(history));
         }
         let id = Uuid::from_u128(7).to_string();
         for malformed in ["", "7", &format!("{id}."), &format!("{id}.+1"), &format!("{id}.1.2")] {
-            assert_eq!(History::parse(&malformed.try_into().unwrap()), None, "{malformed}");
+            assert_eq!(ClusterPin::parse(&malformed.try_into().unwrap()), None, "{malformed}");
         }
     }
 }

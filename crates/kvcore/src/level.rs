@@ -172,8 +172,8 @@ impl Level {
     pub const BACKUP_REPORTS: Self = Self(16);
     /// Group 0 rejects a maintenance that is unsafe beside the current ones.
     pub const CHECKED_MAINTENANCE: Self = Self(16);
-    /// Nodes store and exchange the history of events.
-    pub const EVENT_HISTORY: Self = Self(16);
+    /// Nodes store and exchange the event journal.
+    pub const EVENT_JOURNAL: Self = Self(16);
     /// Nodes report the settings that must agree, and their eviction timers.
     pub const SETTINGS_REPORTS: Self = Self(16);
     /// Plans can balance the measured load, and change the replication factor.

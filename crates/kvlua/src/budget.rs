@@ -54,7 +54,7 @@ impl Limit {
     }
 }
 
-struct Budget {
+struct ScriptBudget {
     instructions: u64,
     deadline: Instant,
     memory_bytes_max: usize,
@@ -64,7 +64,7 @@ struct Budget {
 /// Starts a run with a full budget.
 pub(crate) fn reset(lua: &Lua, memory_bytes_max: usize) {
     let deadline = Instant::now() + DURATION_MAX;
-    lua.set_app_data(Budget { instructions: 0, deadline, memory_bytes_max, halt: None });
+    lua.set_app_data(ScriptBudget { instructions: 0, deadline, memory_bytes_max, halt: None });
 }
 
 /// Lowers the current run's deadline to `deadline`, if that is earlier.
@@ -142,7 +142,7 @@ impl<'a> Meter<'a> {
     }
 }
 
-fn budget(lua: &Lua) -> AppDataRefMut<'_, Budget> {
+fn budget(lua: &Lua) -> AppDataRefMut<'_, ScriptBudget> {
     lua.app_data_mut().expect("the budget is set before any Lua code runs")
 }
 

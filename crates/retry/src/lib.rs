@@ -10,7 +10,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 pub use shedding::{InFlight, LoadShedder};
-pub use window::{RequestId, Window};
+pub use window::{ConcurrencyWindow, RequestId};
 
 /// A sequence of delays that double up to a maximum.
 #[derive(Clone, Debug)]

@@ -89,7 +89,7 @@ impl Drop for InFlight {
 
 #[derive(Debug, Default)]
 struct Estimator {
-    window: Option<Window>,
+    window: Option<CompletionWindow>,
     /// The mean latency without a queue. Distance and slow disks are no overload.
     base: Duration,
     /// The maximum of the previous window.
@@ -101,7 +101,7 @@ struct Estimator {
 }
 
 #[derive(Debug)]
-struct Window {
+struct CompletionWindow {
     /// Excludes the time during which the server was idle.
     length: Duration,
     last_completed: Instant,
@@ -134,7 +134,7 @@ impl Estimator {
         self.slow_server.note_completion();
 
         let began = now.checked_sub(latency).unwrap_or(now);
-        let window = self.window.get_or_insert_with(|| Window::new(began, in_flight));
+        let window = self.window.get_or_insert_with(|| CompletionWindow::new(began, in_flight));
         window.add(latency, self.base, now);
         window.in_flight_max = window.in_flight_max.max(in_flight);
     }
@@ -142,7 +142,8 @@ impl Estimator {
     /// Replaces the estimate, and starts the next window.
     fn close_window_if_due(&mut self, in_flight: usize, now: Instant) {
         let Some(window) = self.window.as_mut().filter(|window| window.is_due(now)) else { return };
-        let window = std::mem::replace(window, Window::new(window.last_completed, in_flight));
+        let window =
+            std::mem::replace(window, CompletionWindow::new(window.last_completed, in_flight));
         let length = window.length;
         let per_second = f64::from(window.count) / length.as_secs_f64();
         let expires_at = window.last_completed + window.estimate_lifetime();
@@ -198,7 +199,7 @@ impl Estimator {
     }
 }
 
-impl Window {
+impl CompletionWindow {
     fn new(began: Instant, in_flight_max: usize) -> Self {
         Self {
             length: Duration::ZERO,

@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 const REQUESTS_MIN: usize = 2;
 /// Requests that take this many times their target disprove the minimum size of the window.
 const SLOW_FACTOR: u32 = 3;
-/// Completions within this time share an entry of the history.
-const HISTORY_STEP: Duration = Duration::from_millis(10);
+/// Completions within this time share an entry.
+const COMPLETIONS_STEP: Duration = Duration::from_millis(10);
 
 /// Numbers the requests of a window in the order of their starts.
 pub type RequestId = u64;
 
 /// The requests in progress, and the recent completions. The caller chooses the unit of work.
 #[derive(Debug, Default)]
-pub struct Window {
+pub struct ConcurrencyWindow {
     requests: BTreeMap<RequestId, Request>,
     /// The requests that do not count for now. Each has the time at which it was paused.
     paused: BTreeMap<RequestId, (Request, Instant)>,
@@ -27,7 +27,7 @@ pub struct Window {
     /// How long the last completed work has taken.
     last_latency: Duration,
     /// Newest first.
-    history: VecDeque<Completed>,
+    completions: VecDeque<Completed>,
 }
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ struct Completed {
     units: usize,
 }
 
-impl Window {
+impl ConcurrencyWindow {
     /// Returns whether a request that starts now would take at most about `target`.
     /// The window has space for `units_min`, unless even that has proved far too slow.
     #[must_use]
@@ -57,7 +57,7 @@ impl Window {
             return true;
         }
 
-        let recent = self.history.iter().take_while(|completed| now - completed.at < target);
+        let recent = self.completions.iter().take_while(|completed| now - completed.at < target);
         self.units < recent.map(|completed| completed.units).sum()
     }
 
@@ -100,9 +100,9 @@ impl Window {
         let share_in_time = target.div_duration_f64(self.last_latency).min(1.0);
         let units = (units as f64 * share_in_time).round() as usize;
 
-        match self.history.front_mut() {
-            Some(newest) if now - newest.at < HISTORY_STEP => newest.units += units,
-            Some(_) | None => self.history.push_front(Completed { at: now, units }),
+        match self.completions.front_mut() {
+            Some(newest) if now - newest.at < COMPLETIONS_STEP => newest.units += units,
+            Some(_) | None => self.completions.push_front(Completed { at: now, units }),
         }
     }
 
@@ -132,8 +132,8 @@ impl Window {
             self.units -= oldest.remove().units;
         }
 
-        while self.history.back().is_some_and(|completed| now - completed.at > age_max) {
-            self.history.pop_back();
+        while self.completions.back().is_some_and(|completed| now - completed.at > age_max) {
+            self.completions.pop_back();
         }
     }
 }

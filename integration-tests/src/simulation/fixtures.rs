@@ -82,7 +82,7 @@ pub fn bootstrap_cluster(setup: &Setup) -> Arc<ClusterState> {
     state.settings.read_leases = setup.has_leases && state.level >= Level::CONFIRMED_READS;
 
     // A new cluster would wait a whole interval for its first scheduled scrub.
-    state.history[0].activated_at_ms = 0;
+    state.epochs[0].activated_at_ms = 0;
     Arc::new(state)
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvcore::partition::{Change, EventAvailability, KeyEvent, Prefixes};
 use kvcore::watch::events::{EventCursor, EventsFound, PartitionUpdate};
-use kvcore::watch::{History, Notification, Position, Scope, Subscription};
+use kvcore::watch::{HistoryId, Notification, Position, Scope, Subscription};
 use kvcore::{GroupId, Version};
 use placement::PartitionId;
 
@@ -147,7 +147,7 @@ impl World {
     /// Checks that the events since the last token are the changes up to this one.
     fn receive_token(&mut self, token: Position) -> Result<(), String> {
         // Versions are not comparable across a recovery.
-        if self.oracle.cluster().is_some_and(|state| History::of(state) != token.history) {
+        if self.oracle.cluster().is_some_and(|state| HistoryId::of(state) != token.history) {
             self.watch_token_expires(self.watcher.connection);
             return Ok(());
         }

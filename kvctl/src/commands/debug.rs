@@ -116,14 +116,14 @@ async fn collect(client: &Client) -> Bundle {
     for ((name, _), response) in ROUTES.iter().zip(responses) {
         bundle.add(name, response.map(|it| pretty(&it)).map_err(Failure::from));
     }
-    if let Some(history) = bundle
+    if let Some(journal) = bundle
         .files
         .get("events.json")
         .and_then(|it| serde_json::from_slice::<ClusterEvents>(it).ok())
     {
         bundle.add(
             "events.txt",
-            Ok(history.events.iter().map(events::line).collect::<String>().into()),
+            Ok(journal.events.iter().map(events::line).collect::<String>().into()),
         );
     }
     let node_path = format!("{}?replicas=true", admin::NODE_PATH);

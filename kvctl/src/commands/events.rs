@@ -1,4 +1,4 @@
-//! `kvctl events`: prints the history of the cluster.
+//! `kvctl events`: prints the cluster's event journal.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

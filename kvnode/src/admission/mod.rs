@@ -1,6 +1,6 @@
 //! Admits requests with several operations on the node that receives them, by their cost (ADR 44).
 //!
-//! Each kind and size of request has a lane: a queue, and a [`Window`] that limits the work in
+//! Each kind and size of request has a lane: a queue, and a [`ConcurrencyWindow`] that limits the work in
 //! progress. A request waits in its lane before any of its operations starts, so it can be rejected
 //! whole. Single-key requests never wait here. If they slow the node down, the windows shrink, but each
 //! lane keeps running. Within a lane, the clients take turns.
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use kvcore::cluster::AccessTokenId;
 use kvcore::settings::{ELECTION_TIMEOUT, scaled};
 use parking_lot::Mutex;
-use retry::Window;
+use retry::ConcurrencyWindow;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::yield_now;
@@ -79,7 +79,7 @@ pub struct Timing {
 #[derive(Debug, Default)]
 struct Lane {
     queue: Queue,
-    window: Window,
+    window: ConcurrencyWindow,
     /// The number of requests that hold memory, whether or not the window counts them.
     admitted: usize,
     /// When the slowest recent bulk work was completed, and its latency.

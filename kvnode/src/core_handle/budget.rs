@@ -52,7 +52,7 @@ pub enum Priority {
 
 /// Limits the total bytes of the commands in flight through the core. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Budget {
+pub struct WriteBudget {
     shared: Arc<Shared>,
 }
 
@@ -61,7 +61,7 @@ struct Shared {
     used: AtomicUsize,
     /// Bytes written since the last adjustment.
     written: AtomicUsize,
-    /// Bytes written before that, and since [`Budget::take_written_bytes`].
+    /// Bytes written before that, and since [`WriteBudget::take_written_bytes`].
     written_earlier: AtomicU64,
     /// Whether a write completed since the last adjustment took at least half of [`WAIT_MAX`].
     was_slow: AtomicBool,
@@ -95,7 +95,7 @@ pub struct Reservation {
     in_flight: InFlight,
 }
 
-impl Budget {
+impl WriteBudget {
     /// Creates an empty budget whose limit never exceeds the pool's.
     #[must_use]
     pub fn new(pool: Pool) -> Self {
@@ -157,7 +157,7 @@ impl Budget {
         self.reserve_as(priority, partition, bytes, timeout)
     }
 
-    /// Like [`Budget::reserve`], for a command whose priority does not follow from its size.
+    /// Like [`WriteBudget::reserve`], for a command whose priority does not follow from its size.
     #[must_use]
     pub fn reserve_as(
         &self,
@@ -368,7 +368,7 @@ mod tests {
 
     #[test]
     fn a_huge_command_and_small_commands_are_admitted_together() {
-        let budget = Budget::new(Pool::new(16 * MIB));
+        let budget = WriteBudget::new(Pool::new(16 * MIB));
         let long = Duration::from_secs(5);
         let small = budget.reserve(ONE, 100, long).expect("the budget is empty");
         let huge = budget
@@ -386,7 +386,7 @@ mod tests {
 
     #[test]
     fn a_command_is_admitted_when_nothing_else_is_in_flight() {
-        let budget = Budget::new(Pool::new(MIB));
+        let budget = WriteBudget::new(Pool::new(MIB));
         let large = budget
             .reserve(ONE, 16 * MIB, Duration::from_secs(5))
             .expect("nothing else is in flight");
@@ -397,7 +397,7 @@ mod tests {
 
     #[test]
     fn a_partition_that_completes_nothing_leaves_the_others_their_budget() {
-        let budget = Budget::new(Pool::new(16 * MIB));
+        let budget = WriteBudget::new(Pool::new(16 * MIB));
         let long = Duration::from_secs(5);
         let stuck: Vec<_> = (0..100).filter_map(|_| budget.reserve(ONE, MIB, long)).collect();
         assert_eq!(stuck.len(), 8);
@@ -409,7 +409,7 @@ mod tests {
 
     #[test]
     fn an_idle_partition_takes_a_tiny_write_while_others_hold_the_whole_budget() {
-        let budget = Budget::new(Pool::new(16 * MIB));
+        let budget = WriteBudget::new(Pool::new(16 * MIB));
         let long = Duration::from_secs(5);
         let others = (10..20).map(PartitionId::new).cycle();
         let _stuck: Vec<_> = others.map_while(|it| budget.reserve(it, 1 << 10, long)).collect();
@@ -419,7 +419,7 @@ mod tests {
 
     #[test]
     fn the_budget_recovers_once_stuck_writes_are_abandoned() {
-        let budget = Budget::new(Pool::new(64 * MIB));
+        let budget = WriteBudget::new(Pool::new(64 * MIB));
         let long = Duration::from_secs(5);
         let shared = &budget.shared;
         let dead = (10..30).map(PartitionId::new);

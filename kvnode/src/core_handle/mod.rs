@@ -35,7 +35,7 @@ use crate::identity::admission::CoreInbox;
 use crate::pacer::Pacer;
 use crate::runtime::memory::{Memory, Permit, Purpose};
 
-pub use budget::{Budget, Priority, Reservation};
+pub use budget::{Priority, Reservation, WriteBudget};
 pub use cuts::KeptCuts;
 pub use health::SharedHealth;
 pub use inbox::Inbox;
@@ -100,7 +100,7 @@ pub struct Activity {
 pub struct CoreHandle {
     shards: Shards,
     inboxes: Arc<[Inbox]>,
-    budget: Budget,
+    budget: WriteBudget,
     cuts: KeptCuts,
     health: Arc<SharedHealth>,
     memory: Memory,
@@ -115,7 +115,7 @@ impl CoreHandle {
         Self {
             shards,
             inboxes: shards.all().map(|_| Inbox::default()).collect(),
-            budget: Budget::new(memory.pool(Purpose::Writes).clone()),
+            budget: WriteBudget::new(memory.pool(Purpose::Writes).clone()),
             cuts: KeptCuts::default(),
             health: Arc::default(),
             peer_input: PeerInput::new(memory.pool(Purpose::PeerInput).clone()),
@@ -185,7 +185,7 @@ impl CoreHandle {
 
     /// Returns the budget for in-flight writes.
     #[must_use]
-    pub fn budget(&self) -> &Budget {
+    pub fn budget(&self) -> &WriteBudget {
         &self.budget
     }
 

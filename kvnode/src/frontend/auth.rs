@@ -142,7 +142,7 @@ impl Caller {
         is_valid && Self::TokenHolder(view, *id).require(permission).is_ok()
     }
 
-    /// Returns the caller's name in the history of events. No token's name has parentheses.
+    /// Returns the caller's name in the event journal. No token's name has parentheses.
     pub fn name(&self) -> Option<&str> {
         let operator = matches!(self, Self::Operator).then_some("(operator)");
         self.token().map(|(_, token)| token.name.as_str()).or(operator)

@@ -138,7 +138,7 @@ impl JournalSync {
             return true;
         };
         if self.failures.failed((), &error.to_string()) {
-            tracing::warn!("cannot save the history of events: {error}");
+            tracing::warn!("cannot save the event journal: {error}");
         }
         false
     }
@@ -205,5 +205,5 @@ impl JournalSync {
 }
 
 fn is_enabled(view: &View) -> bool {
-    view.state.level >= Level::EVENT_HISTORY
+    view.state.level >= Level::EVENT_JOURNAL
 }

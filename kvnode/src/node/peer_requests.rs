@@ -63,7 +63,7 @@ impl Node {
             let after = self.traffic.last_step_of(node);
             let request = PeerRequest::Traffic { after };
             match self.peers.call(node, request, deadline).await {
-                Ok(PeerResponse::Traffic(history)) => self.traffic.record_peer(node, history),
+                Ok(PeerResponse::Traffic(series)) => self.traffic.record_peer(node, series),
                 Ok(_) | Err(_) => return Some(node),
             }
             None

@@ -22,7 +22,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const HAND_OVER_POLL: Duration = Duration::from_millis(20);
 
 impl Node {
-    /// Records in the history why the node is about to stop.
+    /// Records in the journal why the node is about to stop.
     pub fn record_stop(&self, reason: &str) {
         self.journal
             .journal

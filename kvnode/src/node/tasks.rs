@@ -80,7 +80,7 @@ impl Node {
         tasks.spawn(follow_quotas(router.store().quotas.clone(), view.clone()));
         tasks.spawn(UsageMonitor { router: Arc::clone(router), peers: self.peers.clone() }.run());
 
-        // Status and history.
+        // Status and journal.
         tasks.spawn(await_readiness(Arc::clone(router)));
         tasks.spawn(reporter.clone().count_replicas());
         tasks.spawn(self.journal.clone().run());

@@ -1,5 +1,5 @@
-//! Recent client traffic. Each node keeps its own history, and the node that serves a query sums
-//! the histories of all nodes.
+//! Recent client traffic. Each node keeps its own series, and the node that serves a query sums
+//! the series of all nodes.
 //!
 //! Steps are aligned to multiples of 10 seconds of wall-clock time, so that the steps of different
 //! nodes match. A step's traffic is the difference between two samples of the [totals](Totals).
@@ -28,7 +28,7 @@ pub type StepNumber = u64;
 
 /// A node's traffic per step. Steps in which the node was not running are absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct History(BTreeMap<StepNumber, Totals>);
+pub struct Series(BTreeMap<StepNumber, Totals>);
 
 /// Recent traffic of the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,14 +39,14 @@ pub struct RecentTraffic {
     pub unresponsive: Vec<NodeId>,
 }
 
-/// This node's history and the histories that peers have reported. Cheap to clone.
+/// This node's series and the series that peers have reported. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Traffic {
-    own: Arc<Mutex<History>>,
-    reported: Arc<Mutex<BTreeMap<NodeId, History>>>,
+    own: Arc<Mutex<Series>>,
+    reported: Arc<Mutex<BTreeMap<NodeId, Series>>>,
 }
 
-impl History {
+impl Series {
     /// Approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -84,36 +84,36 @@ impl Traffic {
         }
     }
 
-    /// Returns this node's history after `step`.
+    /// Returns this node's series after `step`.
     #[must_use]
-    pub fn own_after(&self, step: StepNumber) -> History {
+    pub fn own_after(&self, step: StepNumber) -> Series {
         let own = self.own.lock();
-        History(own.0.range(step.saturating_add(1)..).map(|(step, it)| (*step, *it)).collect())
+        Series(own.0.range(step.saturating_add(1)..).map(|(step, it)| (*step, *it)).collect())
     }
 
     /// Returns the last step that `node` has reported, or 0.
     pub(crate) fn last_step_of(&self, node: NodeId) -> StepNumber {
         let reported = self.reported.lock();
-        reported.get(&node).and_then(|history| history.0.keys().next_back()).copied().unwrap_or(0)
+        reported.get(&node).and_then(|series| series.0.keys().next_back()).copied().unwrap_or(0)
     }
 
-    /// Stores a peer's history, which is kept even if the peer dies.
-    pub(crate) fn record_peer(&self, node: NodeId, history: History) {
+    /// Stores a peer's series, which is kept even if the peer dies.
+    pub(crate) fn record_peer(&self, node: NodeId, series: Series) {
         let now = step_at(clock::wall_ms());
-        self.reported.lock().entry(node).or_default().merge(history.0, now);
+        self.reported.lock().entry(node).or_default().merge(series.0, now);
     }
 
-    /// Sums the histories of all nodes, per step.
+    /// Sums the series of all nodes, per step.
     pub(crate) fn aggregate(&self, now_ms: u64) -> Vec<Option<Totals>> {
         let end = step_at(now_ms.saturating_sub(SETTLED_AFTER_MS));
         let mut reported = self.reported.lock();
-        reported.retain(|_, history| {
-            history.merge([], step_at(now_ms));
-            !history.0.is_empty()
+        reported.retain(|_, series| {
+            series.merge([], step_at(now_ms));
+            !series.0.is_empty()
         });
         let own = self.own.lock();
         let sum = |step: StepNumber| {
-            let steps = reported.values().chain([&*own]).filter_map(|history| history.0.get(&step));
+            let steps = reported.values().chain([&*own]).filter_map(|series| series.0.get(&step));
             steps.copied().reduce(|mut sum, more| {
                 sum.add(&more);
                 sum
@@ -141,7 +141,7 @@ mod tests {
         let now = step_at(clock::wall_ms());
         let other = NodeId::from_u128(2);
         traffic.own.lock().merge([(now - 3, totals(1)), (now - 2, totals(2))], now);
-        traffic.record_peer(other, History([(now - 2, totals(40))].into()));
+        traffic.record_peer(other, Series([(now - 2, totals(40))].into()));
         assert_eq!(traffic.last_step_of(other), now - 2);
         let steps = traffic.aggregate(now * STEP_MS + SETTLED_AFTER_MS);
         assert_eq!(steps.len() as u64, STEPS_MAX);
@@ -152,13 +152,13 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_history_is_bounded_and_has_no_future_steps() {
+    fn a_peer_series_is_bounded_and_has_no_future_steps() {
         let traffic = Traffic::default();
         let now = step_at(clock::wall_ms());
         let node = NodeId::from_u128(2);
         traffic.record_peer(
             node,
-            History((0..now + 5).rev().take(1000).map(|it| (it, totals(1))).collect()),
+            Series((0..now + 5).rev().take(1000).map(|it| (it, totals(1))).collect()),
         );
         assert!(traffic.reported.lock()[&node].0.len() as u64 <= STEPS_MAX + 1);
         assert!(traffic.last_step_of(node) <= step_at(clock::wall_ms()));
@@ -169,7 +169,7 @@ mod tests {
         let traffic = Traffic::default();
         let now = step_at(clock::wall_ms());
         traffic.own.lock().merge([(now - 2, totals(1)), (now - 1, totals(2))], now);
-        assert_eq!(traffic.own_after(now - 2), History([(now - 1, totals(2))].into()));
-        assert_eq!(traffic.own_after(u64::MAX), History::default());
+        assert_eq!(traffic.own_after(now - 2), Series([(now - 1, totals(2))].into()));
+        assert_eq!(traffic.own_after(u64::MAX), Series::default());
     }
 }

@@ -13,7 +13,7 @@ use clap::Parser;
 use kvapi::claim::is_marker;
 use storage::{OpenError, StoppedStore, chain, with_original_paths};
 
-use super::choose::{Choice, History};
+use super::choose::{Choice, ChosenHistory};
 use super::target::Target;
 use super::write::Writer;
 use super::{Error, intents, print_line, warn};
@@ -48,7 +48,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
     let write_error = |error| Error::Write(args.to.clone(), error);
     let target = Target::check(&args.to, args.key_file.as_deref(), &args.directories)?;
     let (stores, left_out) = open(&args.directories)?;
-    let history = History::choose(&stores, args.history_of.as_deref())?;
+    let history = ChosenHistory::choose(&stores, args.history_of.as_deref())?;
     let choices: Vec<_> = history
         .cluster
         .bits

@@ -17,7 +17,7 @@ use super::replay::Replay;
 use super::{Error, warn};
 
 /// The chosen history: a cluster, its recoveries, and the directories that belong to it.
-pub(super) struct History<'a> {
+pub(super) struct ChosenHistory<'a> {
     pub cluster: &'a StoppedCluster,
     recoveries: &'a [Recovery],
     members: Vec<Member<'a>>,
@@ -91,7 +91,7 @@ impl<'a> Member<'a> {
     }
 }
 
-impl<'a> History<'a> {
+impl<'a> ChosenHistory<'a> {
     /// Chooses the history of the directory `named`. Without `named`, all directories must have the
     /// same history.
     pub fn choose(stores: &'a [StoppedStore], named: Option<&Path>) -> Result<Self, Error> {

@@ -42,7 +42,7 @@ pub(super) struct SlowCount {
 
 /// The client measurements since the last adjustment.
 #[derive(Debug, Default)]
-pub(super) struct Window {
+pub(super) struct MeasurementWindow {
     /// The latencies of writes, and of disk reads.
     pub latencies: [Latencies; 2],
     pub timers: SlowCount,
@@ -131,7 +131,7 @@ impl Controller {
         self.limit(now).map_or(now, |rate| after(self.paid_at, bytes, rate, now))
     }
 
-    pub fn adjust(&mut self, window: &Window, now: Instant) {
+    pub fn adjust(&mut self, window: &MeasurementWindow, now: Instant) {
         let length = self.adjusted_at.replace(now).map_or(PERIOD, |at| now.duration_since(at));
         let was_paced = self.limit(now).is_some();
 
@@ -237,7 +237,8 @@ mod tests {
             self.now += WINDOW;
             let latencies = [writes.take(), Latencies::default()];
             let Self { is_urgent, now, .. } = *self;
-            let window = Window { latencies, has_clients: true, is_urgent, ..Window::default() };
+            let window =
+                MeasurementWindow { latencies, has_clients: true, is_urgent, ..Default::default() };
             self.control.adjust(&window, now);
         }
 

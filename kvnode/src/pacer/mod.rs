@@ -16,7 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use self::control::{Controller, SlowCount, Window};
+use self::control::{Controller, MeasurementWindow, SlowCount};
 use self::latencies::Recorder;
 use crate::runtime::clock::next_second;
 
@@ -138,7 +138,7 @@ impl Pacer {
             let has_clients = self.0.has_clients.swap(false, Ordering::Relaxed);
             let is_urgent = self.0.has_transfers.swap(false, Ordering::Relaxed)
                 || self.0.is_moving.load(Ordering::Relaxed);
-            let window = Window { latencies, timers, has_clients, is_urgent };
+            let window = MeasurementWindow { latencies, timers, has_clients, is_urgent };
             self.0.control.lock().adjust(&window, Instant::now());
         }
     }

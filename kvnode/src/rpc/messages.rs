@@ -39,7 +39,7 @@ use super::lock_queue::{LockWait, Turn};
 use super::timings::WriteTimings;
 use super::transactions::{CutRetention, TransactionStatus};
 use crate::observability::journal::{Cursor, Entry, JournalPage};
-use crate::observability::traffic::{History, StepNumber};
+use crate::observability::traffic::{self, StepNumber};
 use crate::rate_limits::RatesByPrefix;
 
 /// A request from one node to another. The receiver never forwards a request, except for
@@ -276,7 +276,7 @@ pub enum PeerResponse {
     /// level 4.
     RateShares(RatesByPrefix),
     /// The counts of served client requests. Since feature level 5.
-    Traffic(History),
+    Traffic(traffic::Series),
     /// The state of the last manual compaction. Since feature level 7.
     Compaction(CompactionReport),
     /// The partition retains its events. Since feature level 8.
@@ -528,7 +528,7 @@ impl PeerResponse {
                 Self::Journal(page) => Entry::BYTES_MAX * page.entries.len(),
                 Self::HotKeys(keys) => keys.size(),
                 Self::RateShares(shares) => rates_size(shares),
-                Self::Traffic(history) => history.size(),
+                Self::Traffic(series) => series.size(),
                 Self::Report(report) => 1024 + 192 * report.replicas.len(),
                 Self::Written(_)
                 | Self::WrittenSlowly { .. }
@@ -558,5 +558,5 @@ fn rates_size(rates: &RatesByPrefix) -> usize {
 /// Returns the approximate encoded size of a cluster state.
 pub(crate) fn state_size(state: &ClusterState) -> usize {
     let members: usize = state.replicas.iter().map(|replicas| 8 + 24 * replicas.len()).sum();
-    members + 48 * state.history.len() + 512 * state.nodes.len() + 16 * state.ring.tokens().len()
+    members + 48 * state.epochs.len() + 512 * state.nodes.len() + 16 * state.ring.tokens().len()
 }

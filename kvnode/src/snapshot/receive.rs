@@ -88,9 +88,9 @@ pub(crate) struct SnapshotReceiver {
 struct Fetcher {
     parts: ReceiverParts,
     /// The budget for the moves of plans.
-    moves: Budget,
+    moves: ReceiveBudget,
     /// The budget for restoring voters that are behind or lost.
-    voters: Budget,
+    voters: ReceiveBudget,
     /// The transfers to replicas that no plan has admitted.
     queues: SourceQueues,
     claims: DiskClaims,
@@ -99,7 +99,7 @@ struct Fetcher {
 
 /// The resources that transfers of one kind share.
 #[derive(Clone, Debug)]
-struct Budget {
+struct ReceiveBudget {
     slots: Slots,
     memory: Pool,
     throttle: Arc<Throttle>,
@@ -108,7 +108,7 @@ struct Budget {
     stalled: StalledSources,
 }
 
-impl Budget {
+impl ReceiveBudget {
     fn new(limits: watch::Receiver<TransferLimits>, core: &CoreHandle) -> Self {
         let throttle = Arc::new(Throttle::new(Direction::In, limits.clone()));
         let memory = chunk_memory(core.memory());
@@ -127,7 +127,7 @@ struct Transfer {
     chunks: u32,
     /// The average size of a chunk.
     chunk_bytes: u64,
-    budget: Budget,
+    budget: ReceiveBudget,
     allowance: Allowance,
     /// Whether this is the single transfer that retries a stalled source.
     is_probe: bool,
@@ -199,8 +199,8 @@ impl SnapshotReceiver {
     /// Creates a receiver. Must be called within the tokio runtime on which the transfers run.
     pub fn new(parts: ReceiverParts, limits: watch::Receiver<TransferLimits>) -> Self {
         let fetcher = Fetcher {
-            moves: Budget::new(limits, &parts.core),
-            voters: Budget::new(voter_limits(), &parts.core),
+            moves: ReceiveBudget::new(limits, &parts.core),
+            voters: ReceiveBudget::new(voter_limits(), &parts.core),
             queues: SourceQueues::default(),
             claims: DiskClaims::new(parts.database.clone(), Arc::clone(&parts.disk)),
             failures: LogOnce::default(),
@@ -374,7 +374,7 @@ impl Fetcher {
         mut installer: SnapshotInstaller,
         forecast: &mut Forecast,
     ) -> Result<SnapshotInstaller, ReceiveError> {
-        let Budget { memory, stalled, .. } = &transfer.budget;
+        let ReceiveBudget { memory, stalled, .. } = &transfer.budget;
         let expected = forecast.chunk_bytes.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
         let window = (memory.limit() / expected).clamp(1, WINDOW);
 
@@ -501,7 +501,7 @@ impl Fetcher {
     /// budget for it now.
     async fn fetch(&self, transfer: &Transfer, number: u32) -> Result<Option<Bytes>, ReceiveError> {
         let Transfer { group, source, id, chunk_bytes, .. } = *transfer;
-        let Budget { throttle, stalled, .. } = &transfer.budget;
+        let ReceiveBudget { throttle, stalled, .. } = &transfer.budget;
         let mut stalled_for = Duration::ZERO;
         let mut unreachable_for = Duration::ZERO;
         loop {

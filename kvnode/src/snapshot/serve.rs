@@ -71,9 +71,9 @@ pub(crate) struct SnapshotSource {
     threads: Threads,
     views: ViewHandle,
     /// The budget for the moves of plans.
-    moves: Budget,
+    moves: SendBudget,
     /// The budget for restoring voters that are behind or lost.
-    voters: Budget,
+    voters: SendBudget,
     memory: Pool,
     /// The size of the largest recent chunk. A chunk's size is known only once it has been read.
     chunk_bytes: Arc<AtomicUsize>,
@@ -82,7 +82,7 @@ pub(crate) struct SnapshotSource {
 
 /// The resources that transfers of one kind share.
 #[derive(Clone, Debug)]
-struct Budget {
+struct SendBudget {
     throttle: Arc<Throttle>,
     limits: watch::Receiver<TransferLimits>,
     receivers: Arc<Mutex<Receivers>>,
@@ -104,8 +104,8 @@ impl SnapshotSource {
             core,
             threads,
             views,
-            moves: Budget::new(limits),
-            voters: Budget::new(voter_limits()),
+            moves: SendBudget::new(limits),
+            voters: SendBudget::new(voter_limits()),
             fault,
         }
     }
@@ -222,13 +222,13 @@ impl SnapshotSource {
     /// Forgets idle receivers, and updates the gauge of running transfers. Otherwise only a request
     /// would do that.
     pub fn expire_idle(&self) {
-        let count = |budget: &Budget| budget.with_receivers(|receivers| receivers.len());
+        let count = |budget: &SendBudget| budget.with_receivers(|receivers| receivers.len());
         let running = count(&self.moves) + count(&self.voters);
         gauge!("ringkv_copies_running", "direction" => "out").set(running as f64);
     }
 }
 
-impl Budget {
+impl SendBudget {
     fn new(limits: watch::Receiver<TransferLimits>) -> Self {
         let throttle = Arc::new(Throttle::new(Direction::Out, limits.clone()));
         Self { throttle, limits, receivers: Arc::default() }

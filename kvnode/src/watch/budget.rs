@@ -8,7 +8,7 @@ use crate::runtime::memory::{Permit, Pool};
 
 /// The shares of the pool.
 #[derive(Debug)]
-pub(super) struct Budget {
+pub(super) struct WatchBudget {
     /// The whole pool. All watch memory is charged to it.
     pub pool: Pool,
     /// Events and tokens queued for watchers. Eviction enforces this limit and the next.
@@ -23,7 +23,7 @@ pub(super) struct Budget {
     pub large_values: Pool,
 }
 
-impl Budget {
+impl WatchBudget {
     pub fn new(pool: &Pool) -> Self {
         let sixteenths = |count: usize| Pool::new(pool.limit() / 16 * count);
         Self {

@@ -9,13 +9,13 @@ use kvcore::partition::Prefixes;
 use kvcore::transaction::runtime::Runtime;
 use kvcore::watch::events::{EventsFound, Probe, Retention};
 use kvcore::watch::{
-    Advance, Batch, EventPoll, History, LeaderSearch, RenewalRequest, Scope, TICK, poll_source,
+    Advance, Batch, EventPoll, HistoryId, LeaderSearch, RenewalRequest, Scope, TICK, poll_source,
 };
 use kvcore::{Level, Time};
 use placement::{NodeId, PartitionId};
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
-use super::budget::Budget;
+use super::budget::WatchBudget;
 use super::{Shared, State, values};
 use crate::router::Router;
 use crate::rpc::error::RequestError;
@@ -135,7 +135,7 @@ impl Shared {
         let now = clock::now();
         let limits = self.limits();
         if let Some(view) = self.router.view() {
-            state.set_history(History::of(&view.state));
+            state.set_history(HistoryId::of(&view.state));
         }
         state.drop_unwatched_feeds(now);
         state.tick_watchers(now, limits, &self.budget);
@@ -182,7 +182,7 @@ impl State {
         self.feeds.due_report(add_watched, now)
     }
 
-    fn publish(&self, advance: Advance, budget: &Budget, now: Time) {
+    fn publish(&self, advance: Advance, budget: &WatchBudget, now: Time) {
         for partition in advance.truncated {
             let watchers = self.watchers.values().filter(|it| it.scope.contains(partition));
             watchers.for_each(|watcher| watcher.end());

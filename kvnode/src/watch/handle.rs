@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvcore::watch::{History, Item, Next, Notification, Progress, Source};
+use kvcore::watch::{HistoryId, Item, Next, Notification, Progress, Source};
 use tokio::task::{JoinError, JoinSet};
 
 use super::ScopeGuard;
 use super::catch_up::read_page;
 use super::values::{Offset, Unavailable, ValueId};
 use super::watcher::Watcher;
-use super::window::Window;
+use super::window::FrameWindow;
 use crate::runtime::clock;
 
 /// An open watch.
@@ -19,7 +19,7 @@ use crate::runtime::clock;
 pub struct WatchHandle {
     guard: ScopeGuard,
     watcher: Arc<Watcher>,
-    history: History,
+    history: HistoryId,
     /// The first token of a new watch. It is kept outside the queue, because the queue can be
     /// dropped.
     first_token: Option<Arc<Progress>>,
@@ -54,7 +54,7 @@ impl WatchHandle {
     pub(super) fn new(
         guard: ScopeGuard,
         watcher: Arc<Watcher>,
-        history: History,
+        history: HistoryId,
         first_token: Option<Arc<Progress>>,
     ) -> Self {
         Self {
@@ -98,8 +98,8 @@ impl WatchHandle {
 
     /// Creates the send window for this watch's frames.
     #[must_use]
-    pub fn window(&self) -> Window {
-        Window::new(&self.guard.shared.budget)
+    pub fn window(&self) -> FrameWindow {
+        FrameWindow::new(&self.guard.shared.budget)
     }
 
     /// Prepares to send the value of a `put` event.

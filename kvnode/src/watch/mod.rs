@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvcore::watch::{Feeds, History, Limits, Scope};
+use kvcore::watch::{Feeds, HistoryId, Limits, Scope};
 use parking_lot::{Mutex, MutexGuard};
 use placement::PartitionId;
 use thiserror::Error;
@@ -39,7 +39,7 @@ use tokio::sync::{Notify, Semaphore};
 use crate::router::Router;
 use crate::rpc::error::RequestError;
 use crate::runtime::memory::Purpose;
-use budget::Budget;
+use budget::WatchBudget;
 use slots::Slots;
 use values::Values;
 use watcher::Watcher;
@@ -49,7 +49,7 @@ pub use kvcore::watch::{
     Item, Notification, PROGRESS_INTERVALS, Position, Progress, Subscription, encode_anchor,
 };
 pub use values::Unavailable;
-pub use window::Window;
+pub use window::FrameWindow;
 
 /// Maximum concurrent reads of missed events per source node.
 const PAGE_READS_MAX: usize = 4;
@@ -92,7 +92,7 @@ pub struct Watches {
 struct Shared {
     router: Arc<Router>,
     state: Mutex<State>,
-    budget: Budget,
+    budget: WatchBudget,
     values: Values,
     page_reads: Slots,
     value_reads: Slots,
@@ -147,7 +147,7 @@ impl Watches {
     #[must_use]
     pub fn new(router: Arc<Router>) -> Self {
         let store = router.store();
-        let budget = Budget::new(store.core.memory().pool(Purpose::Watches));
+        let budget = WatchBudget::new(store.core.memory().pool(Purpose::Watches));
         let value_reads = budget.pool.limit() / 2 / store.value_bytes_max.max(1);
         let shared = Shared {
             state: Mutex::default(),
@@ -196,7 +196,7 @@ impl Shared {
 
 impl State {
     /// Sets the history that versions refer to. If the history has changed, ends all watches.
-    fn set_history(&mut self, history: History) {
+    fn set_history(&mut self, history: HistoryId) {
         if self.feeds.set_history(history) {
             self.watchers.values().for_each(|watcher| watcher.end());
         }

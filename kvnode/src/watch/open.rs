@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvcore::watch::{
-    Awaited, CURSOR_BYTES, History, Obstacle, Opening, Position, Registered, Scope, Subscription,
+    Awaited, CURSOR_BYTES, HistoryId, Obstacle, Opening, Position, Registered, Scope, Subscription,
 };
 use kvcore::{Overload, Time};
 use placement::PartitionId;
@@ -48,7 +48,7 @@ impl Watches {
         }
 
         let scope = Scope::of(view.ring.partition_bits(), &subscription.prefix);
-        let history = History::of(&view.state);
+        let history = HistoryId::of(&view.state);
         let opening = Opening::new((scope, history), subscription, from, clock::now());
         let mut opening = opening.ok_or(WatchError::OtherKeys)?;
 
@@ -135,7 +135,7 @@ impl Shared {
         if state.is_stopped {
             return Err(RequestError::ShuttingDown);
         }
-        if self.router.view().is_some_and(|view| History::of(&view.state) != opening.history) {
+        if self.router.view().is_some_and(|view| HistoryId::of(&view.state) != opening.history) {
             // The cluster was recovered while the request waited. The client retries.
             return Err(RequestError::NoLeader { partition: opening.scope.first() });
         }

@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::Version;
-use kvcore::watch::History;
+use kvcore::watch::HistoryId;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
-use super::budget::Budget;
+use super::budget::WatchBudget;
 use super::field::{CHUNK_BYTES, Field};
 use crate::runtime::memory::{Permit, Pool};
 
@@ -43,7 +43,7 @@ const OVERSIZED: usize = 2;
 /// Identifies the value of one write.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ValueId {
-    pub history: History,
+    pub history: HistoryId,
     pub key: Bytes,
     pub version: Version,
 }
@@ -125,7 +125,7 @@ impl Offset {
 }
 
 impl Values {
-    pub fn new(budget: &Budget) -> Self {
+    pub fn new(budget: &WatchBudget) -> Self {
         let capacities = [budget.small_values.clone(), budget.large_values.clone(), Pool::new(0)];
         let lanes = capacities.map(|capacity| Lane {
             capacity,

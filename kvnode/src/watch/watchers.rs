@@ -6,14 +6,14 @@ use kvcore::Time;
 use kvcore::watch::Limits;
 
 use super::State;
-use super::budget::Budget;
+use super::budget::WatchBudget;
 use super::watcher::Queue;
 
 /// A watcher that has not polled for this long may be evicted in favor of other watchers.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 
 impl State {
-    pub(super) fn tick_watchers(&mut self, now: Time, limits: Limits, budget: &Budget) {
+    pub(super) fn tick_watchers(&mut self, now: Time, limits: Limits, budget: &WatchBudget) {
         self.trim_queues(budget);
         self.trim_cursors(budget, now);
 
@@ -25,7 +25,7 @@ impl State {
 
     /// Frees queue memory by rewinding the watchers that are furthest behind. Call it before
     /// queuing a batch, so that a batch of any size can be delivered.
-    pub(super) fn trim_queues(&self, budget: &Budget) {
+    pub(super) fn trim_queues(&self, budget: &WatchBudget) {
         if !budget.queues.is_full() {
             return;
         }
@@ -42,7 +42,7 @@ impl State {
     }
 
     /// Frees cursor memory by evicting the watchers that have been idle the longest.
-    pub(super) fn trim_cursors(&self, budget: &Budget, now: Time) {
+    pub(super) fn trim_cursors(&self, budget: &WatchBudget, now: Time) {
         if !budget.cursors.is_half_full() {
             return;
         }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::budget::Budget;
+use super::budget::WatchBudget;
 use super::field::CHUNK_BYTES;
 use crate::runtime::memory::{Permit, Pool};
 
@@ -21,7 +21,7 @@ const BYTES_MAX: usize = 64 << 10;
 
 /// The unwritten frames of one stream.
 #[derive(Debug)]
-pub struct Window {
+pub struct FrameWindow {
     unwritten: Arc<Unwritten>,
     frames: Pool,
     pool: Pool,
@@ -46,8 +46,8 @@ struct Charged {
     _permit: Permit,
 }
 
-impl Window {
-    pub(super) fn new(budget: &Budget) -> Self {
+impl FrameWindow {
+    pub(super) fn new(budget: &WatchBudget) -> Self {
         Self { unwritten: Arc::default(), frames: budget.frames.clone(), pool: budget.pool.clone() }
     }
 
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn chunks_are_merged_only_while_the_frame_budget_has_capacity() {
-        let window = Window::new(&Budget::new(&Pool::new(BYTES_MAX)));
+        let window = FrameWindow::new(&WatchBudget::new(&Pool::new(BYTES_MAX)));
         let chunk = Bytes::from(vec![0; CHUNK_BYTES]);
         let send = || window.send_chunks(chunk.clone(), std::iter::repeat(chunk.clone()));
         let unread = send();
@@ -134,9 +134,9 @@ mod tests {
 
     #[test]
     fn stalled_streams_leave_another_stream_one_frame_at_a_time() {
-        let budget = Budget::new(&Pool::new(BYTES_MAX));
-        let stalled = Window::new(&budget);
-        let other = Window::new(&budget);
+        let budget = WatchBudget::new(&Pool::new(BYTES_MAX));
+        let stalled = FrameWindow::new(&budget);
+        let other = FrameWindow::new(&budget);
         let _unread = stalled.send(vec![0; BYTES_MAX]);
         assert!(stalled.ready().now_or_never().is_none());
 

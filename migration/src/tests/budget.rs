@@ -3,7 +3,7 @@
 use placement::PartitionId;
 
 use super::harness::{member, node, plan_of};
-use crate::budget::{Budget, admit};
+use crate::budget::{MoveBudget, admit};
 use crate::moves::Move;
 use crate::plan::Plan;
 use crate::stage::{Obstacle, Stage, Step, Transition};
@@ -18,7 +18,7 @@ fn a_departing_replica_skips_the_gate_only_if_it_needs_no_comparison() {
         let plan = plan_of(vec![Move { compares_old_replica, ..departure }]);
 
         let admitted =
-            admit(&plan, Budget { moves_per_node: 1, bytes_per_second: u64::MAX }, |_| {
+            admit(&plan, MoveBudget { moves_per_node: 1, bytes_per_second: u64::MAX }, |_| {
                 vec![node(1)]
             });
 
@@ -48,7 +48,7 @@ fn one_copying(bytes: u64, bytes_done: u64, bytes_per_second: u64) -> Plan {
 
 /// Returns how many moves start, if `sources` nodes lead the partitions in turn.
 fn started(plan: &Plan, bytes_per_second: u64, sources: usize) -> usize {
-    let budget = Budget { moves_per_node: 8, bytes_per_second };
+    let budget = MoveBudget { moves_per_node: 8, bytes_per_second };
     admit(plan, budget, |mv| vec![node((mv.partition.as_usize() % sources) as u64 + 1)]).len()
 }
 

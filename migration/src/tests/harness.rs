@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use placement::{Checksum, Epoch, NodeId, NodeName, NodeSpec, NodeState, Topology, Weight, Zone};
 
 use crate::advance::{Advance, AdvanceContext, next_advance, verification_wanted};
-use crate::budget::{Budget, admit};
+use crate::budget::{MoveBudget, admit};
 use crate::gate::may_publish;
 use crate::ids::{LogIndex, Member, PlanId, ReplicaId};
 use crate::moves::Move;
@@ -125,7 +125,7 @@ impl Harness {
     pub fn advance_moves(&mut self) {
         self.now_ms += 1000;
         let admitted =
-            admit(&self.plan, Budget { moves_per_node: 1, bytes_per_second: u64::MAX }, |_| {
+            admit(&self.plan, MoveBudget { moves_per_node: 1, bytes_per_second: u64::MAX }, |_| {
                 vec![node(1)]
             });
         for (id, transition) in admitted {

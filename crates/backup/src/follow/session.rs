@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use backup_format::ChunkId;
-use backup_format::changes::{History, PartitionProgress, Point, SpanStart};
+use backup_format::changes::{HistoryStart, PartitionProgress, Point, SpanStart};
 use kvapi::last_backup::{BackupReport, LAST_BACKUP_PATH};
 
 use super::bases::Bases;
@@ -39,7 +39,7 @@ pub(super) struct Session {
     /// Pinned to the cluster and its history.
     source: Source,
     chain: Chain,
-    history: History,
+    history: HistoryStart,
     last: Option<LastPoint>,
     /// The progress at the last point.
     saved: Vec<PartitionProgress>,
@@ -66,14 +66,14 @@ impl Session {
             .pinned()
             .ok_or_else(|| Error::invalid("a continuous backup needs feature level 16"))?;
 
-        let cluster = kvapi::history::History::new(pinned.cluster, None).to_string();
+        let cluster = kvapi::history::ClusterPin::new(pinned.cluster, None).to_string();
         let chain = Chain { target: archiver.target.clone(), cluster };
         let (mut listing, newest) = super::standby::wait_for_turn(archiver, &chain).await?;
 
         let partitions = source.partitions().await?.len();
         let recoveries = pinned.recoveries.unwrap_or(0);
         let mut session = Self {
-            history: History { recoveries, ..History::default() },
+            history: HistoryStart { recoveries, ..HistoryStart::default() },
             last: None,
             saved: Vec::new(),
             draft: Draft::new(listing.next_number(), Vec::new()),
@@ -136,7 +136,7 @@ impl Session {
     async fn start_history(&mut self) -> Result<(), Error> {
         let began_ms = self.reader.now_ms().await?;
 
-        self.history = History { first: self.draft.number, began_ms, ..self.history };
+        self.history = HistoryStart { first: self.draft.number, began_ms, ..self.history };
         self.saved = vec![PartitionProgress::default(); self.reader.partitions()];
         self.bases = Bases::default();
         self.discard_draft();

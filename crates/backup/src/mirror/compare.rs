@@ -15,7 +15,7 @@ use super::lanes::{Lanes, Written};
 use super::{Mirror, Stop};
 
 /// Held-back keys are copied in rounds of this many, between the batches of newer changes. That
-/// keeps the saved token within the watch history.
+/// keeps the saved token within the retained events.
 const HELD_BACK_KEYS_PER_ROUND: usize = 8000;
 
 impl Mirror {
@@ -28,7 +28,7 @@ impl Mirror {
         let mut lag = Lag::during_comparison();
         let is_resumed = claim.marker().resume_token().is_some();
         if is_resumed {
-            self.check_history(changes, claim, &mut lag).await?;
+            self.check_retention(changes, claim, &mut lag).await?;
         } else {
             let token = changes.token().expect("a new watch begins with a token");
             let discards = self.discards_before_comparison(claim.marker()).await?;
@@ -56,7 +56,7 @@ impl Mirror {
     }
 
     /// Copies the changes since the last run. Fails if the source no longer has all of them.
-    async fn check_history(
+    async fn check_retention(
         &self,
         changes: &Changes,
         claim: &mut Claim,

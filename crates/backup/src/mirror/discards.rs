@@ -23,7 +23,7 @@ pub struct Discards {
     /// The number of discards in each partition.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     counts: BTreeMap<u32, u32>,
-    /// For nodes that report no count: the time of each partition's last discard in the cluster's history.
+    /// For nodes that report no count: the time of each partition's last discard in the event journal.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     times_ms: BTreeMap<u32, u64>,
 }
@@ -47,7 +47,7 @@ impl Discards {
         }
 
         if !uncounted.is_empty() {
-            discards.times_ms = times_in_history(side.client()).await?;
+            discards.times_ms = times_in_journal(side.client()).await?;
             discards.times_ms.retain(|partition, _| uncounted.contains(partition));
         }
         Ok(discards)
@@ -117,11 +117,11 @@ fn differing<'a, T: PartialEq>(
     now.keys().copied().filter(|partition| now.get(partition) != earlier.get(partition))
 }
 
-async fn times_in_history(client: &Client) -> Result<BTreeMap<u32, u64>, Error> {
-    let history: ClusterEvents = match client.ask(EVENTS_PATH).await {
-        Ok(history) => history,
+async fn times_in_journal(client: &Client) -> Result<BTreeMap<u32, u64>, Error> {
+    let journal: ClusterEvents = match client.ask(EVENTS_PATH).await {
+        Ok(journal) => journal,
         Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
-        // The releases without a history cannot discard keys.
+        // The releases without a journal cannot discard keys.
         Err(_) => ClusterEvents::default(),
     };
 
@@ -130,5 +130,5 @@ async fn times_in_history(client: &Client) -> Result<BTreeMap<u32, u64>, Error> 
         let partition = rest.strip_suffix(" are discarded")?.parse().ok()?;
         Some((partition, event.at_ms))
     };
-    Ok(history.events.iter().filter_map(discard).collect())
+    Ok(journal.events.iter().filter_map(discard).collect())
 }

@@ -8,7 +8,7 @@ use backup_format::{Item, Position, Sorted};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use kvapi::Client;
-use kvapi::history::History;
+use kvapi::history::ClusterPin;
 
 use self::verdict::{KeyHistory, Times, Verdict};
 use super::change::{Change, Record};
@@ -136,7 +136,7 @@ fn add(
 
 pub(super) fn is_of_cluster(backup: &Backup, client: &Client) -> bool {
     client.pinned().is_some_and(|pinned| {
-        History::new(pinned.cluster, None).to_string() == backup.manifest.cluster
+        ClusterPin::new(pinned.cluster, None).to_string() == backup.manifest.cluster
     })
 }
 

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kvapi::batch::{ATOMIC_BYTES_MAX, BATCH_OPS_MAX};
-use kvapi::history::History;
+use kvapi::history::ClusterPin;
 use kvinput::text::Text;
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
@@ -86,7 +86,7 @@ impl PlanWriter {
     /// Creates a new file, which is private because it will hold values.
     pub fn create(
         path: &Path,
-        cluster: Option<History>,
+        cluster: Option<ClusterPin>,
         expired_values: ExpiredValues,
     ) -> Result<Self, Error> {
         let file = File::options().write(true).create_new(true).mode(0o600).open(path);
@@ -146,7 +146,7 @@ impl Drop for PlanWriter {
 
 impl Plan {
     /// Reads and checks a whole plan, which must be for this cluster.
-    pub fn open(path: &Path, cluster: Option<History>) -> Result<Self, Error> {
+    pub fn open(path: &Path, cluster: Option<ClusterPin>) -> Result<Self, Error> {
         let file = open_locked(path)?;
         let mut lines = Lines::open(path)?;
         let expired_values = read_header(&mut lines, path, cluster)?;
@@ -303,7 +303,7 @@ fn open_locked(path: &Path) -> Result<File, Error> {
 fn read_header(
     lines: &mut Lines,
     path: &Path,
-    expected: Option<History>,
+    expected: Option<ClusterPin>,
 ) -> Result<ExpiredValues, Error> {
     let Some(Ok(Line::Undo { format, cluster, expired_values })) = lines.next() else {
         let error = invalid(path, &"it does not start like a file of `kvctl undo`");

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use kvapi::words::span;
-use migration::Budget;
+use migration::MoveBudget;
 use placement::NodeId;
 
 use super::draft::Prepared;
@@ -57,7 +57,7 @@ impl Durations {
         let settings = &view.state.settings;
         let throttle = settings.transfer_rate(&prepared.plan.changes);
         let moves_per_node = settings.transfer.moves_per_node;
-        let budget = Budget { moves_per_node, bytes_per_second: throttle };
+        let budget = MoveBudget { moves_per_node, bytes_per_second: throttle };
         let largest = prepared.sizes.snapshots.values().max().copied().unwrap_or(0);
         let budget =
             if settings.transfer.is_throttled() { budget } else { budget.for_size(largest) };

@@ -142,7 +142,7 @@ pub fn ring_history(view: &View) -> RingHistory {
             Phase::Moving | Phase::Aborted { .. } => false,
         })
     };
-    let entries = state.history.iter().map(|record| {
+    let entries = state.epochs.iter().map(|record| {
         let plan = published_by(record.epoch);
         let kind = match plan {
             Some(plan) => plans::kind(plan),

@@ -43,7 +43,7 @@ pub fn plan(view: &View, plan: &Plan) -> PlanRecord {
         Phase::Published { epoch, .. } | Phase::Finished { epoch, .. } => (Some(*epoch), None),
         Phase::Aborted { reason, .. } => (None, Some(with_names(reason, view))),
     };
-    let published = epoch.and_then(|epoch| view.state.history.iter().find(|it| it.epoch == epoch));
+    let published = epoch.and_then(|epoch| view.state.epochs.iter().find(|it| it.epoch == epoch));
     let ended_at = match plan.phase {
         Phase::Finished { at_ms, .. } | Phase::Aborted { at_ms, .. } => Some(at_ms),
         Phase::Moving | Phase::Published { .. } => None,

@@ -225,7 +225,7 @@ pub fn describe_usage(prefix: &[u8], quota: &Quota) -> String {
 }
 
 fn backups(state: &ClusterState, now_ms: u64) -> Option<String> {
-    let since_ms = state.backed_up_ms().or(state.history.first().map(|it| it.activated_at_ms))?;
+    let since_ms = state.backed_up_ms().or(state.epochs.first().map(|it| it.activated_at_ms))?;
     let is_overdue =
         state.level >= Level::BACKUP_REPORTS && now_ms.saturating_sub(since_ms) > BACKUP_AGE_MS_MAX;
     is_overdue.then(|| match state.backed_up_ms() {
@@ -262,7 +262,7 @@ mod tests {
     fn a_cluster_gets_a_day_for_each_backup() {
         let mut state =
             ClusterState { level: Level::NEWEST, ..ClusterState::clone(&first_view().state) };
-        let created_ms = state.history[0].activated_at_ms;
+        let created_ms = state.epochs[0].activated_at_ms;
         let after = |state: &ClusterState, hours| {
             backups(state, created_ms + hours * HOUR_MS).unwrap_or_default()
         };

@@ -26,7 +26,7 @@ use crate::headers::{
     CONTENT_TYPE_DEFAULT, Consistency, KV_CONSISTENCY, KV_EXPIRES_AT, KV_PARTITION, KV_SERVED_BY,
     KV_STALENESS_MS, ReadCondition, parse_etag,
 };
-use crate::history::History;
+use crate::history::ClusterPin;
 use crate::kv::{LocateAnswer, RingDocument};
 use crate::moment::{RemoteClock, now_ms};
 use crate::paths::{KEY_BYTES_MAX, KeyPathError, kv_path, locate_path};
@@ -209,7 +209,7 @@ impl Client {
     /// Returns a handle that is [pinned](Client::pinned_to) to the cluster and history of the
     /// responding node. The handle is not pinned if the node is too old to report them.
     pub async fn pin(&self) -> Result<Self, ClientError> {
-        Ok(Self { pinned: History::of_response(&self.ring_headers().await?), ..self.clone() })
+        Ok(Self { pinned: ClusterPin::of_response(&self.ring_headers().await?), ..self.clone() })
     }
 
     /// Reads the cluster's clock, by which keys expire.

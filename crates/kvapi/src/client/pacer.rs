@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use retry::{RequestId, Window};
+use retry::{ConcurrencyWindow, RequestId};
 use tokio::sync::Notify;
 use tokio::time::{timeout, timeout_at};
 
@@ -23,7 +23,7 @@ const OVERLOAD_MEMORY: Duration = Duration::from_secs(30);
 pub(super) struct Pacer {
     /// Held by the oldest waiting call. The mutex is fair.
     queue: tokio::sync::Mutex<()>,
-    window: Mutex<Window>,
+    window: Mutex<ConcurrencyWindow>,
     completed_at: Mutex<Option<Instant>>,
     overloaded_at: Mutex<Option<Instant>>,
     released: Notify,

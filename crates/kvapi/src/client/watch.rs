@@ -21,7 +21,7 @@ use super::pool::Sender;
 use super::scan::bytes_of;
 use super::watch_status::{StreamClock, WatchStatus};
 use super::{Client, ClientError, ListedKey, ScanOptions};
-use crate::history::History;
+use crate::history::ClusterPin;
 use crate::paths::encode_key64;
 use crate::problem::{Problem, ProblemCode, Retry};
 use crate::watch::{
@@ -450,7 +450,7 @@ impl Watcher {
             // Pin the cluster but not its history: after a recovery, the watch restarts with a
             // listing.
             let cluster =
-                History::of_response(&head.headers).map(|it| History::new(it.cluster, None));
+                ClusterPin::of_response(&head.headers).map(|it| ClusterPin::new(it.cluster, None));
             self.client.pinned = self.client.pinned.or(cluster);
         }
 

@@ -122,7 +122,7 @@ pub fn bootstrap_state(bootstrap: &BootstrapSpec) -> Result<ClusterState, Bootst
     Ok(ClusterState {
         cluster: bootstrap.cluster,
         revision: BOOTSTRAP_REVISION,
-        history: vec![EpochRecord {
+        epochs: vec![EpochRecord {
             epoch: ring.epoch(),
             checksum: ring.checksum(),
             activated_at_ms: ring.activated_at_ms(),

@@ -83,7 +83,7 @@ pub struct ClusterState {
     /// The current ring.
     pub ring: RingSnapshot,
     /// All published epochs, oldest first, including the current epoch.
-    pub history: Vec<EpochRecord>,
+    pub epochs: Vec<EpochRecord>,
     /// The directory of registered nodes.
     pub nodes: BTreeMap<NodeId, NodeRecord>,
     /// Increases with every change to `nodes`.
@@ -398,10 +398,10 @@ impl ClusterState {
         let partitions = self.ring.partition_bits().count() as usize;
         rule(self.replicas.len() == partitions, "every partition has its line of replicas")?;
         rule(
-            self.history.last().is_some_and(|last| {
+            self.epochs.last().is_some_and(|last| {
                 last.epoch == self.ring.epoch() && last.checksum == self.ring.checksum()
             }),
-            "the history ends with the ring in force",
+            "the ring history ends with the ring in force",
         )?;
 
         let is_few = |members: &Vec<Member>| members.len() <= MEMBERS_MAX;
@@ -470,8 +470,8 @@ pub fn check_successor(current: &ClusterState, next: &ClusterState) -> Result<bo
         return Ok(false);
     }
 
-    let same_epoch_in_history = next.history.iter().find(|record| record.epoch == current.epoch());
-    if let Some(record) = same_epoch_in_history
+    let same_epoch = next.epochs.iter().find(|record| record.epoch == current.epoch());
+    if let Some(record) = same_epoch
         && record.checksum != current.ring.checksum()
     {
         return Err(ViewError::Ring(SnapshotError::EpochConflict {

@@ -179,7 +179,7 @@ fn is_left_out(state: &ClusterState, node: NodeId) -> bool {
 /// Returns whether a partition was recovered after a node's eviction.
 fn is_recovered_since_eviction(state: &ClusterState, node: NodeId) -> bool {
     let Some(departure) = state.departed.get(&node) else { return false };
-    let published = state.history.iter().find(|record| record.epoch == departure.epoch);
+    let published = state.epochs.iter().find(|record| record.epoch == departure.epoch);
     let evicted_ms = published.map_or(0, |record| record.activated_at_ms);
 
     state.recoveries.iter().any(|it| !it.survivors.is_empty() && it.at_ms >= evicted_ms)

@@ -125,13 +125,13 @@ pub(super) enum Comparison {
 
 /// A node's latest samples.
 #[derive(Debug, Default)]
-pub(super) struct Window {
+pub(super) struct LatencyWindow {
     /// The latencies are indexed by [`Signal`].
     samples: VecDeque<([Option<Duration>; 4], Workload)>,
     pub figures: Figures,
 }
 
-impl Window {
+impl LatencyWindow {
     pub fn record(&mut self, measured: Measurements, link: Option<Duration>) {
         self.samples.truncate(WINDOW - 1);
         self.samples

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use placement::NodeId;
 
-use super::figures::{Comparison, Window};
+use super::figures::{Comparison, LatencyWindow};
 use super::peers::Peers;
 use super::probation::Probation;
 use super::{ClusterHealth, Figures, Fitness, HealthReport, Measurements, Sickness, Signal, Stall};
@@ -16,7 +16,7 @@ pub(crate) struct Monitor {
     pub stall: Option<Stall>,
     /// How much longer than usual the heartbeat interval is, because the cluster is large.
     pub heartbeat_stretch: Duration,
-    window: Window,
+    window: LatencyWindow,
     /// Since when every comparison has shown this node as an outlier.
     slow_since: Option<Time>,
     /// Always [`Sickness::Slow`].

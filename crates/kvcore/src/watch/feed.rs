@@ -261,7 +261,7 @@ impl<E> Feed<E> {
     /// reported, or at 0.
     ///
     /// Every later write has a higher version. If such a write is applied before the partition
-    /// retains events, the replicas report a gap, and the watchers are notified that history was
+    /// retains events, the replicas report a gap, and the watchers are notified that events were
     /// lost.
     pub fn start_unavailable(&mut self, newest: Option<(Version, NodeId)>, now: Time) {
         (self.through, self.origin) = newest.unwrap_or((Version(0), self.origin));

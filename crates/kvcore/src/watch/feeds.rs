@@ -8,7 +8,7 @@ use placement::{NodeId, PartitionId};
 use super::feed::Feed;
 use super::filter::Filter;
 use super::freshness::Behind;
-use super::{History, Position, Scope};
+use super::{HistoryId, Position, Scope};
 use crate::Time;
 
 /// A partition is still followed for this long after its last watcher leaves, in case the watcher
@@ -19,7 +19,7 @@ const LINGER: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct Feeds<E> {
     /// The history that versions refer to. `None` before the first watch.
-    pub(super) history: Option<History>,
+    pub(super) history: Option<HistoryId>,
     pub(super) feeds: BTreeMap<PartitionId, Feed<E>>,
     pub(super) filter: Filter,
     pub(super) behind: Behind,
@@ -59,7 +59,7 @@ impl<E> Feeds<E> {
     /// Sets the history that versions refer to. Returns whether it has changed: all feeds are then
     /// dropped, and all watches must end.
     #[must_use]
-    pub fn set_history(&mut self, history: History) -> bool {
+    pub fn set_history(&mut self, history: HistoryId) -> bool {
         let has_changed = self.history.replace(history).is_some_and(|before| before != history);
         if has_changed {
             self.clear();

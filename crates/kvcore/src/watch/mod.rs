@@ -45,4 +45,4 @@ pub use self::queue::{
 };
 pub use self::renewals::RenewalRequest;
 pub use self::scope::Scope;
-pub use self::token::{History, Position, encode_anchor};
+pub use self::token::{HistoryId, Position, encode_anchor};

@@ -7,7 +7,9 @@ use placement::{NodeId, PartitionId};
 use super::anchors::Verdict;
 use super::feed::Feed;
 use super::queue::Cursor;
-use super::{Feeds, History, Limits, Pool, Pools, Position, Progress, Queue, Scope, Subscription};
+use super::{
+    Feeds, HistoryId, Limits, Pool, Pools, Position, Progress, Queue, Scope, Subscription,
+};
 use crate::Time;
 use crate::log_summary::Anchor;
 
@@ -15,7 +17,7 @@ use crate::log_summary::Anchor;
 #[derive(Debug)]
 pub struct Opening {
     pub scope: Scope,
-    pub history: History,
+    pub history: HistoryId,
     pub subscription: Subscription,
     /// Only what leaders confirm after this time can show that the token's writes were lost.
     pub since: Time,
@@ -66,7 +68,7 @@ impl Opening {
     /// Returns `None` if the token is for other partitions.
     #[must_use]
     pub fn new(
-        (scope, history): (Scope, History),
+        (scope, history): (Scope, HistoryId),
         subscription: Subscription,
         from: Option<Position>,
         since: Time,

@@ -31,7 +31,7 @@ const SUM_BYTES: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Position {
     /// The history that the versions refer to.
-    pub history: History,
+    pub history: HistoryId,
     /// The first partition.
     pub(super) first: PartitionId,
     /// For each partition, the version up to which all events have been sent.
@@ -42,12 +42,12 @@ pub struct Position {
 
 /// Identifies a history, within which each version denotes exactly one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct History {
+pub struct HistoryId {
     cluster: u64,
     recoveries: u64,
 }
 
-impl History {
+impl HistoryId {
     #[must_use]
     pub fn of(state: &ClusterState) -> Self {
         let cluster = xxh3_64(state.cluster.to_string().as_bytes());
@@ -107,7 +107,7 @@ impl Position {
         while !body.is_empty() {
             versions.push(Version(take_varint(&mut body)?));
         }
-        Some(Self { history: History { cluster, recoveries }, first, versions, anchors })
+        Some(Self { history: HistoryId { cluster, recoveries }, first, versions, anchors })
     }
 }
 
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn a_token_round_trips_and_corrupt_tokens_are_rejected() {
         let versions = [0, 1, 127, 128, 300, 1 << 40, u64::MAX].map(Version).to_vec();
-        let history = History { cluster: 7, recoveries: 2 };
+        let history = HistoryId { cluster: 7, recoveries: 2 };
         let first = PartitionId::new(3);
         let mut position = Position { history, first, versions, anchors: Vec::new() };
         assert_eq!(Position::decode(&position.encode()).as_ref(), Some(&position));
@@ -207,6 +207,6 @@ mod tests {
         let survivor = evicted.pop_first().unwrap();
 
         let recovered = recover_cluster_state(&state, (survivor, Default::default()), &evicted, 0);
-        assert_ne!(History::of(&recovered), History::of(&state));
+        assert_ne!(HistoryId::of(&recovered), HistoryId::of(&state));
     }
 }

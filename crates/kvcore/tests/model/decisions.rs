@@ -9,8 +9,8 @@ use kvcore::cluster::{
 };
 use kvcore::configuration::{Configuration, Member};
 use migration::{
-    Advance, Budget, Desired, GroupStep, Move, Next, Observed, Plan, ReplicaId, Step, Transition,
-    admit, may_publish, reconcile,
+    Advance, Desired, GroupStep, Move, MoveBudget, Next, Observed, Plan, ReplicaId, Step,
+    Transition, admit, may_publish, reconcile,
 };
 use placement::NodeId;
 
@@ -44,7 +44,7 @@ impl MoveModel {
                 continue;
             }
             let admitted =
-                admit(plan, Budget { moves_per_node: 1, bytes_per_second: u64::MAX }, |_| {
+                admit(plan, MoveBudget { moves_per_node: 1, bytes_per_second: u64::MAX }, |_| {
                     Vec::new()
                 })
                 .into_iter();

@@ -33,7 +33,7 @@ struct Machine {
 
 /// How often each action may still occur.
 #[derive(Clone, Copy, Debug, Serialize)]
-struct Budget {
+struct ActionBudget {
     starts: u8,
     snapshots: u8,
     recoveries: u8,
@@ -44,11 +44,11 @@ struct Budget {
 struct State {
     machines: Vec<Machine>,
     snapshot: Option<Disk>,
-    remaining: Budget,
+    remaining: ActionBudget,
 }
 
 impl State {
-    fn first(remaining: Budget) -> Self {
+    fn first(remaining: ActionBudget) -> Self {
         let machine = |node| {
             let mut disk = Disk { node, ..Disk::default() };
             Machine { process: Some(disk.lineage.start(100 + u64::from(node))), disk }
@@ -210,7 +210,7 @@ impl State {
 }
 
 /// Visits every state. Returns the number of states, and the number that have a fenced disk.
-fn explore(budget: Budget) -> (usize, usize) {
+fn explore(budget: ActionBudget) -> (usize, usize) {
     let (mut seen, mut open, mut fenced) = (BTreeSet::new(), vec![State::first(budget)], 0);
     while let Some(state) = open.pop() {
         if !seen.insert(xxhash_rust::xxh3::xxh3_128(&codec::encode(&state))) {
@@ -229,14 +229,16 @@ fn explore(budget: Budget) -> (usize, usize) {
 
 #[test]
 fn without_cloned_disks_and_recoveries_no_node_is_rejected() {
-    let (states, fenced) = explore(Budget { starts: 6, snapshots: 0, recoveries: 0, decisions: 0 });
+    let (states, fenced) =
+        explore(ActionBudget { starts: 6, snapshots: 0, recoveries: 0, decisions: 0 });
     assert!(states > 1000, "{states}");
     assert_eq!(fenced, 0);
 }
 
 #[test]
 fn duplicates_and_rivals_never_both_continue() {
-    let (states, fenced) = explore(Budget { starts: 3, snapshots: 1, recoveries: 2, decisions: 1 });
+    let (states, fenced) =
+        explore(ActionBudget { starts: 3, snapshots: 1, recoveries: 2, decisions: 1 });
     println!("{states} states, {fenced} with a fenced disk");
     assert!(fenced > 1000, "{fenced}");
 }

@@ -164,8 +164,8 @@ pub fn retires(command: &ClusterCommand) -> bool {
 pub fn audit_plans(state: &State, after: &InternedState) -> Option<Invariant> {
     let before = &state.cluster;
     let epoch_delta = after.epoch().get() - before.epoch().get();
-    let added = after.history.len() - before.history.len();
-    let is_one_more = after.history.starts_with(&before.history)
+    let added = after.epochs.len() - before.epochs.len();
+    let is_one_more = after.epochs.starts_with(&before.epochs)
         && added as u64 == epoch_delta
         && epoch_delta <= 1
         && after.is_consistent();

@@ -317,13 +317,13 @@ fn is_published(plan: &Plan) -> bool {
 /// I6: epochs increase by one, with one checksum per epoch.
 fn i6_epochs_increase_by_one(before: &ClusterState, after: &ClusterState) -> Result<(), Violation> {
     let increase = after.epoch().get() - before.epoch().get();
-    let known = after.history.starts_with(&before.history);
-    let added = after.history.len() - before.history.len();
+    let known = after.epochs.starts_with(&before.epochs);
+    let added = after.epochs.len() - before.epochs.len();
     if known && added as u64 == increase && increase <= 1 && after.check().is_ok() {
         return Ok(());
     }
     let check = after.check();
-    let seen = format!("{check:?}, from {:?} to {:?}", before.history, after.history);
+    let seen = format!("{check:?}, from {:?} to {:?}", before.epochs, after.epochs);
     Err(Violation::new("I6", seen))
 }
 

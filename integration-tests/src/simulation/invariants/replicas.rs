@@ -376,7 +376,7 @@ fn i6_epochs_never_decrease(world: &mut World, number: usize) -> Result<(), Viol
     let checksum = view.ring.checksum();
     let before = std::mem::replace(&mut process.epoch, epoch.get());
 
-    let history = world.oracle.cluster().map_or(&[][..], |state| &state.history);
+    let history = world.oracle.cluster().map_or(&[][..], |state| &state.epochs);
     let is_known = history.iter().any(|line| line.epoch == epoch && line.checksum == checksum);
     if is_known && before <= epoch.get() {
         return Ok(());

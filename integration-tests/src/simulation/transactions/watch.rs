@@ -14,8 +14,8 @@ use kvcore::transaction::runtime::{Runtime, timeout_at};
 use kvcore::transaction::serve::Store;
 use kvcore::watch::events::{EventCursor, EventsFound, Probe, RESPONSE_MARGIN, Retention};
 use kvcore::watch::{
-    Batch, CountingPool, EventPoll, Feeds, History, Limits, Next, Notification, Obstacle, Opening,
-    Pool, Pools, Queue, RenewalRequest, Source, TICK, poll_source,
+    Batch, CountingPool, EventPoll, Feeds, HistoryId, Limits, Next, Notification, Obstacle,
+    Opening, Pool, Pools, Queue, RenewalRequest, Source, TICK, poll_source,
 };
 use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
@@ -70,7 +70,7 @@ impl World {
 impl<'a> Stream<'a> {
     fn new(task: &'a Task, connection: Connection) -> Option<Self> {
         let view = task.view().filter(|view| view.level >= Level::WATCHES_AND_TOKENS)?;
-        let watched = (connection.scope, History::of(&view));
+        let watched = (connection.scope, HistoryId::of(&view));
         let subscription = connection.subscription.clone();
         let from = connection.from.clone();
         let opening = Opening::new(watched, subscription, from, task.core_time());
@@ -120,7 +120,7 @@ impl<'a> Stream<'a> {
     async fn tick(&mut self) -> Option<()> {
         let number = self.connection.number;
         let is_open = self.task.with(move |world| world.is_watcher_connected(number)).await;
-        let history = History::of(&*self.task.view()?);
+        let history = HistoryId::of(&*self.task.view()?);
         if !is_open || history != self.opening.history || self.feeds.set_history(history) {
             return None;
         }

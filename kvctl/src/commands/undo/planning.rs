@@ -6,7 +6,7 @@ use backup::undo::{self, ExpiredValues, Plan, PlanWriter, UndoOptions};
 use backup::{Backup, Keys, Part, Reader, Selection};
 use futures_util::future::join_all;
 use kvapi::Client;
-use kvapi::history::History;
+use kvapi::history::ClusterPin;
 
 use super::period::PeriodUndo;
 use super::print::Document;
@@ -54,7 +54,7 @@ async fn compare(
     readers: &[Reader; 3],
     path: &Path,
 ) -> Result<Document, Failure> {
-    let cluster = client.pinned().map(|pinned| History::new(pinned.cluster, None).to_string());
+    let cluster = client.pinned().map(|pinned| ClusterPin::new(pinned.cluster, None).to_string());
     let now_ms = client.clock().await?.now_ms();
     let origin = Origin {
         name: args.name.as_deref(),

@@ -1,4 +1,4 @@
-//! `/v1/admin/events`: the history of the cluster.
+//! `/v1/admin/events`: the cluster's event journal.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub struct EventsParams {
     pub limit: Option<u32>,
 }
 
-/// Get the history of nodes, alarms, plans, settings, tokens, upgrades and backups.
+/// Get the event journal: changes of nodes, alarms, plans, settings, tokens, upgrades and backups.
 ///
 /// Any node responds, even without a majority.
 #[utoipa::path(

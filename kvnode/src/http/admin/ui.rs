@@ -194,7 +194,7 @@ async fn cluster_info(app: &App, deadline: Instant) -> Result<Arc<Cluster>, ApiE
 async fn collect_cluster_info(app: &App, deadline: Instant) -> Result<Cluster, ApiError> {
     let service = app.admin();
     let survey_deadline = survey::deadline(service, deadline);
-    let (page_data, hot_keys, traffic, history) = tokio::join!(
+    let (page_data, hot_keys, traffic, events) = tokio::join!(
         view_and_reports(service, deadline),
         service.hot_keys(true, survey_deadline),
         service.recent_traffic(survey_deadline),
@@ -217,7 +217,7 @@ async fn collect_cluster_info(app: &App, deadline: Instant) -> Result<Cluster, A
         draft: draft.map(|draft| preview::draft(&draft)),
         hot_keys: &hot_keys,
         traffic: &traffic,
-        events: &history,
+        events: &events,
     };
     let cluster = cluster_info.cluster();
 

@@ -37,8 +37,8 @@ use crate::observability::clients::trace;
 use crate::runtime::clock;
 use crate::runtime::memory::Permit;
 use crate::watch::{
-    Item, Notification, PROGRESS_INTERVALS, Position, Progress, Subscription, Unavailable,
-    ValueField, WatchError, WatchHandle, Window, encode_anchor,
+    FrameWindow, Item, Notification, PROGRESS_INTERVALS, Position, Progress, Subscription,
+    Unavailable, ValueField, WatchError, WatchHandle, encode_anchor,
 };
 
 /// Maximum size of a resume token in a request body. A token for 4096 partitions takes at most
@@ -341,7 +341,7 @@ impl Keepalive {
 struct EventStream {
     app: Arc<App>,
     watching: WatchHandle,
-    window: Window,
+    window: FrameWindow,
     /// The large value that is being sent, and the rest of its event.
     unfinished: Option<(ValueField, Vec<u8>)>,
     stopping: Receiver<bool>,

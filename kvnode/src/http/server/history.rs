@@ -2,7 +2,7 @@
 
 use http::HeaderMap;
 use kvapi::ProblemCode;
-use kvapi::history::{History, KV_CLUSTER};
+use kvapi::history::{ClusterPin, KV_CLUSTER};
 use kvcore::ClusterId;
 use kvcore::cluster::ClusterState;
 
@@ -10,9 +10,9 @@ use super::app::App;
 use crate::frontend::rejection::{ApiError, not_initialised, reject};
 
 /// Returns this node's cluster and history, or `None` before the bootstrap.
-pub fn current(app: &App) -> Option<History> {
+pub fn current(app: &App) -> Option<ClusterPin> {
     let view = app.service().view()?;
-    Some(History::new(view.state.cluster.0, Some(recoveries(&view.state))))
+    Some(ClusterPin::new(view.state.cluster.0, Some(recoveries(&view.state))))
 }
 
 /// Counts the recoveries that may have lost keys. A recovery of only the membership service loses
@@ -25,8 +25,8 @@ fn recoveries(state: &ClusterState) -> u64 {
 pub fn require(app: &App, headers: &HeaderMap) -> Result<(), ApiError> {
     let Some(header) = headers.get(KV_CLUSTER) else { return Ok(()) };
     let malformed = "`KV-Cluster` must be a cluster ID, optionally followed by `.RECOVERIES`";
-    let expected =
-        History::parse(header).ok_or_else(|| reject(ProblemCode::MalformedRequest, malformed))?;
+    let expected = ClusterPin::parse(header)
+        .ok_or_else(|| reject(ProblemCode::MalformedRequest, malformed))?;
     let view = app.service().view().ok_or_else(not_initialised)?;
     let node = app.service().node_name();
     let cluster = view.state.cluster;

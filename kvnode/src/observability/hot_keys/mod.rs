@@ -23,19 +23,19 @@ const REPORTED_KEYS_MAX: usize = 128;
 /// Counts how often each key is read and written on this node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct HotKeys {
-    windows: Arc<Mutex<Windows>>,
+    windows: Arc<Mutex<HotKeyWindows>>,
 }
 
 #[derive(Debug)]
-struct Windows {
-    current: Window,
-    previous: Window,
+struct HotKeyWindows {
+    current: HotKeyWindow,
+    previous: HotKeyWindow,
     /// Operations left until the clock is read again.
     until_clock_check: u32,
 }
 
 #[derive(Debug)]
-struct Window {
+struct HotKeyWindow {
     since: Instant,
     reads: Sketch,
     writes: Sketch,
@@ -44,28 +44,31 @@ struct Window {
 
 impl Default for HotKeys {
     fn default() -> Self {
-        let windows =
-            Windows { current: Window::new(), previous: Window::new(), until_clock_check: 0 };
+        let windows = HotKeyWindows {
+            current: HotKeyWindow::new(),
+            previous: HotKeyWindow::new(),
+            until_clock_check: 0,
+        };
         Self { windows: Arc::new(Mutex::new(windows)) }
     }
 }
 
-impl Window {
+impl HotKeyWindow {
     fn new() -> Self {
         let (reads, writes, bytes) = Default::default();
         Self { since: Instant::now(), reads, writes, bytes }
     }
 }
 
-impl Windows {
+impl HotKeyWindows {
     /// Starts a new window if the current window has ended.
     fn rotate(&mut self) {
         let age = self.current.since.elapsed();
         if age >= WINDOW {
-            self.previous = std::mem::replace(&mut self.current, Window::new());
+            self.previous = std::mem::replace(&mut self.current, HotKeyWindow::new());
         }
         if age >= 2 * WINDOW {
-            self.previous = Window::new();
+            self.previous = HotKeyWindow::new();
         }
     }
 }
@@ -103,8 +106,8 @@ impl HotKeys {
     pub fn hottest(&self) -> HottestKeys {
         let mut windows = self.windows.lock();
         windows.rotate();
-        let Windows { current, previous, .. } = &*windows;
-        let ranking = |of: fn(&Window) -> &Sketch| {
+        let HotKeyWindows { current, previous, .. } = &*windows;
+        let ranking = |of: fn(&HotKeyWindow) -> &Sketch| {
             let mut all = of(current).clone();
             all.merge(of(previous));
             let mut keys = all.heaviest(REPORTED_KEYS_MAX + 1);
@@ -121,7 +124,7 @@ impl HotKeys {
         }
     }
 
-    fn with(&self, count: impl FnOnce(&mut Window)) {
+    fn with(&self, count: impl FnOnce(&mut HotKeyWindow)) {
         let mut windows = self.windows.lock();
         match windows.until_clock_check.checked_sub(1) {
             Some(left) => windows.until_clock_check = left,

@@ -1,7 +1,7 @@
-//! The journal: the log lines that explain an incident, kept as the cluster's history of events.
+//! The cluster's event journal: the log lines that explain an incident.
 //!
 //! Every node records what it notices, and merges the entries of other nodes ([`crate::node`] exchanges and saves them).
-//! So each node has the whole history, without consensus and outside the view. The journal is advisory: nothing is decided
+//! So each node has the whole journal, without consensus and outside the view. The journal is advisory: nothing is decided
 //! by it, and no failure of it stops a request.
 
 mod entries;

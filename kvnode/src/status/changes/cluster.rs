@@ -41,7 +41,7 @@ pub(crate) fn changes(old: &View, new: &View, here: NodeId) -> Vec<Line> {
 /// Returns the bootstrap line for a node's first view, if the node is an initial node. A node that
 /// joins later logs its registration instead.
 pub(crate) fn bootstrapped(state: &ClusterState, here: NodeId) -> Option<Line> {
-    if state.history.len() > 1 || state.ring.topology().get(here).is_none() {
+    if state.epochs.len() > 1 || state.ring.topology().get(here).is_none() {
         return None;
     }
     let nodes = state.ring.nodes();

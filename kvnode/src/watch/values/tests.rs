@@ -19,12 +19,12 @@ struct Node {
 impl Node {
     fn new(value_bytes: usize) -> Self {
         let pool = Pool::new(POOL_BYTES);
-        let values = Values::new(&Budget::new(&pool));
+        let values = Values::new(&WatchBudget::new(&pool));
         Self { pool, values, value_bytes: Cell::new(Some(value_bytes)), reads: Cell::new(0) }
     }
 
     async fn chunk(&self, version: u64, offset: &mut Offset) -> Result<Bytes, Unavailable> {
-        let history = History::of(&first_view().state);
+        let history = HistoryId::of(&first_view().state);
         let id = ValueId { history, key: "k".into(), version: Version(version) };
         let read = || {
             self.reads.set(self.reads.get() + 1);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use backup_format::layout::is_hex;
 use backup_format::{CutKind, Manifest};
 use bytes::Bytes;
-use kvapi::history::History;
+use kvapi::history::ClusterPin;
 use serde::{Deserialize, Serialize};
 
 use crate::part::COUNT_MAX;
@@ -74,7 +74,7 @@ pub(super) struct Listing(Vec<TargetFile>);
 
 impl JobFiles {
     /// A cluster that has been recovered has other jobs than before.
-    pub(super) fn new(target: &Target, history: History, name: Option<&str>) -> Self {
+    pub(super) fn new(target: &Target, history: ClusterPin, name: Option<&str>) -> Self {
         let history = history.to_string().replace('.', "-");
         Self { target: target.clone(), job: format!("{history}_{}", name.unwrap_or_default()) }
     }

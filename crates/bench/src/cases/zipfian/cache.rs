@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use loadgen::{Distribution, Plan};
 
-use super::clients::{Clients, Log, WARM_UP, Window, record_failures, window};
+use super::clients::{Clients, Log, TimeRange, WARM_UP, record_failures, window};
 use super::{Delay, Setup};
 use crate::cases::bulk::Action;
 use crate::cases::{Run, median};
@@ -50,7 +50,7 @@ struct Mix {
 }
 
 struct Round {
-    window: Window,
+    window: TimeRange,
     multi_key: Log,
     /// `GET`s and `SET`s.
     plain: [Log; 2],

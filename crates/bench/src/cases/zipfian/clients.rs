@@ -25,14 +25,14 @@ pub enum Clients {
 }
 
 /// A period of time.
-pub type Window = Range<Instant>;
+pub type TimeRange = Range<Instant>;
 
 /// Completed requests.
 #[derive(Default)]
 pub struct Log(Vec<Request>);
 
 struct Request {
-    time: Window,
+    time: TimeRange,
     error: Option<String>,
 }
 
@@ -79,14 +79,14 @@ impl Log {
     }
 
     /// Returns the successful requests per second that ended in the window.
-    pub fn rate(&self, window: &Window) -> f64 {
+    pub fn rate(&self, window: &TimeRange) -> f64 {
         let successes =
             self.0.iter().filter(|it| it.error.is_none() && window.contains(&it.time.end));
         successes.count() as f64 / (window.end - window.start).as_secs_f64()
     }
 
     /// Returns a latency percentile of all requests that overlap the window, including failures.
-    pub fn percentile_ms(&self, percent: usize, window: &Window) -> f64 {
+    pub fn percentile_ms(&self, percent: usize, window: &TimeRange) -> f64 {
         let times = self.0.iter().map(|it| &it.time);
         let times = times.filter(|it| it.start < window.end && window.start <= it.end);
         let mut latencies: Vec<_> = times.map(|it| it.end - it.start).collect();
@@ -96,7 +96,7 @@ impl Log {
 }
 
 /// Waits for `skipped`, then for `measured`, and returns the second period.
-pub fn window(run: &Run, skipped: Duration, measured: Duration) -> Result<Window> {
+pub fn window(run: &Run, skipped: Duration, measured: Duration) -> Result<TimeRange> {
     run.sleep(skipped)?;
     let started = Instant::now();
     run.sleep(measured)?;

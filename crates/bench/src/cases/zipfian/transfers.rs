@@ -5,7 +5,9 @@ use kvapi::batch::BatchOp;
 use kvapi::{Bounds, Client, ClientError, ClientOptions, Endpoint, ProblemCode, Transaction};
 use loadgen::Distribution;
 
-use super::clients::{Clients, Log, WARM_UP, Window, describe_failures, record_failures, window};
+use super::clients::{
+    Clients, Log, TimeRange, WARM_UP, describe_failures, record_failures, window,
+};
 use super::{Delay, Setup};
 use crate::cases::Run;
 use crate::cases::bulk::Action;
@@ -46,7 +48,7 @@ pub fn run(run: &mut Run) -> Result<()> {
     Ok(())
 }
 
-fn measure(run: &mut Run, setup: &Setup, method: Method) -> Result<(Log, Window)> {
+fn measure(run: &mut Run, setup: &Setup, method: Method) -> Result<(Log, TimeRange)> {
     let load =
         Load { distribution: Distribution::Zipf, ..Load::small("transfer", 0.0, 1, ACCOUNTS) };
     let plan = &load.plan(0);

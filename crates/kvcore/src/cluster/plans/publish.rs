@@ -52,7 +52,7 @@ pub(crate) fn publish(
     let awaited = state.awaited_nodes();
     state.vacancies = next_vacancies(state, plan);
     state.replicas = replicas;
-    state.history.push(EpochRecord {
+    state.epochs.push(EpochRecord {
         epoch: ring.epoch(),
         checksum: ring.checksum(),
         activated_at_ms: ring.activated_at_ms(),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use migration::{
-    Advance, Budget, Move, Observed, Phase, Plan, Signals, Step, Transition, admit, may_publish,
+    Advance, Move, MoveBudget, Observed, Phase, Plan, Signals, Step, Transition, admit, may_publish,
 };
 use placement::{NodeId, PartitionId};
 
@@ -182,7 +182,7 @@ impl<R> Evaluation<'_, R> {
             return Vec::new();
         }
         let moves_per_node = state.settings.transfer.moves_per_node;
-        let budget = Budget { moves_per_node, bytes_per_second };
+        let budget = MoveBudget { moves_per_node, bytes_per_second };
         let budget =
             if state.settings.transfer.is_throttled() { budget } else { budget.shared(plan) };
         let holders = |it: &Move| self.holders(state, it.partition);

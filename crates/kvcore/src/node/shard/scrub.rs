@@ -78,7 +78,7 @@ impl Scrubber {
             .scrub_every()
             .map_or(u64::MAX, |every| u64::try_from(every.as_millis()).unwrap_or(u64::MAX));
         // The replicas of a new cluster were equal when it was created.
-        let first = view.history.first().filter(|first| first.epoch.get() == 1);
+        let first = view.epochs.first().filter(|first| first.epoch.get() == 1);
         let created_ms = first.map_or(0, |first| first.activated_at_ms);
         let scheduled_ms = Some(now_ms.saturating_sub(every)).filter(|due| *due > created_ms);
         let due_ms = scheduled_ms.unwrap_or(0).max(requested_ms);

@@ -4,7 +4,7 @@ use placement::NodeId;
 
 use super::*;
 use crate::cluster::tests::bootstrapped;
-use crate::watch::{CountingPool, Freshness, History};
+use crate::watch::{CountingPool, Freshness, HistoryId};
 
 const NOW: Time = Time::ZERO;
 const POOL_BYTES: usize = 1 << 20;
@@ -66,7 +66,7 @@ impl Fixture {
 
     fn progress(&self, heads: [u64; 2], confirmed_at: Option<Time>) -> Arc<Progress> {
         let (history, versions) =
-            (History::of(&bootstrapped(&["a", "b", "c"])), heads.map(Version).to_vec());
+            (HistoryId::of(&bootstrapped(&["a", "b", "c"])), heads.map(Version).to_vec());
         let heads = Position { history, first: FIRST, versions, anchors: Vec::new() };
         let mut queue = self.queue.borrow_mut();
         let freshness = Freshness { confirmed_at, ..Freshness::default() };

@@ -33,7 +33,7 @@ pub struct Scenario {
     /// The operations of a transaction that reads in two passes.
     pub read_only: Vec<Write>,
     pub cut: Option<CutKind>,
-    pub budget: Budget,
+    pub budget: FaultBudget,
     pub goals: Vec<Goal>,
 }
 
@@ -45,7 +45,7 @@ pub enum CutKind {
 
 /// How often each action may occur. Delays and reordering are unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Budget {
+pub struct FaultBudget {
     pub timeouts: u8,
     pub rejections: u8,
     pub duplicates: u8,
@@ -59,7 +59,7 @@ pub struct Budget {
     pub clock_steps: u8,
 }
 
-const NONE: Budget = Budget {
+const NONE: FaultBudget = FaultBudget {
     timeouts: 0,
     rejections: 0,
     duplicates: 0,
@@ -104,7 +104,7 @@ impl Scenario {
 pub fn lost_messages() -> Scenario {
     Scenario {
         attempts_max: 2,
-        budget: Budget { timeouts: 1, rejections: 1, deadlines: 1, ..NONE },
+        budget: FaultBudget { timeouts: 1, rejections: 1, deadlines: 1, ..NONE },
         goals: vec![
             Goal::Committed,
             Goal::NotApplied,
@@ -120,7 +120,7 @@ pub fn lost_messages() -> Scenario {
 #[must_use]
 pub fn duplicates() -> Scenario {
     Scenario {
-        budget: Budget { duplicates: 1, recoveries: 1, cleanups: 1, ..NONE },
+        budget: FaultBudget { duplicates: 1, recoveries: 1, cleanups: 1, ..NONE },
         goals: vec![Goal::DuplicateIntentDiscarded, Goal::RecoveryLearnsCommit],
         ..Scenario::new("duplicates", vec![increments("abc")])
     }
@@ -130,7 +130,7 @@ pub fn duplicates() -> Scenario {
 #[must_use]
 pub fn recovery() -> Scenario {
     Scenario {
-        budget: Budget { timeouts: 1, kills: 1, recoveries: 1, cleanups: 1, ..NONE },
+        budget: FaultBudget { timeouts: 1, kills: 1, recoveries: 1, cleanups: 1, ..NONE },
         goals: vec![
             Goal::RetryAfterAbort,
             Goal::RetryBelowFloor,
@@ -159,7 +159,7 @@ pub fn wound_wait() -> Scenario {
     Scenario {
         name: "wound-wait",
         unprioritized: 0,
-        budget: Budget { wounds: 1, ..NONE },
+        budget: FaultBudget { wounds: 1, ..NONE },
         goals: vec![Goal::Wounded, Goal::LocksReplaced, Goal::Committed],
         ..contention()
     }
@@ -197,7 +197,7 @@ pub fn reservation() -> Scenario {
     Scenario {
         reserved: vec![get("a"), get("b")],
         attempts_max: 2,
-        budget: Budget { wounds: 1, ..NONE },
+        budget: FaultBudget { wounds: 1, ..NONE },
         goals: vec![Goal::LocksReplaced, Goal::Wounded, Goal::ConditionFailed],
         ..Scenario::new("reservation", vec![vec![if_absent("a"), increment("b")], increments("ab")])
     }
@@ -207,7 +207,7 @@ pub fn reservation() -> Scenario {
 #[must_use]
 pub fn renewal() -> Scenario {
     Scenario {
-        budget: Budget { renewals: 1, recoveries: 1, clock_steps: 1, ..NONE },
+        budget: FaultBudget { renewals: 1, recoveries: 1, clock_steps: 1, ..NONE },
         goals: vec![Goal::Committed, Goal::RecoveryLearnsCommit],
         ..Scenario::new("renewal", vec![increments("abc")])
     }
@@ -221,7 +221,7 @@ pub fn write_skew() -> Scenario {
     Scenario {
         attempts_max: 2,
         writer: vec![increment("a")],
-        budget: Budget { clock_steps: 1, ..NONE },
+        budget: FaultBudget { clock_steps: 1, ..NONE },
         goals: vec![Goal::Committed, Goal::ConditionFailed, Goal::RetryAfterOverdueLock],
         ..Scenario::new("write skew", vec![first, second])
     }
@@ -235,7 +235,7 @@ pub fn retried_request() -> Scenario {
         is_one_request: true,
         attempts_max: 2,
         writer: vec![write("a", Action::Delete)],
-        budget: Budget { timeouts: 1, ..NONE },
+        budget: FaultBudget { timeouts: 1, ..NONE },
         goals: vec![Goal::Committed, Goal::Replayed],
         ..Scenario::new("retried request", vec![request.clone(), request])
     }
@@ -259,7 +259,7 @@ pub fn expiry() -> Scenario {
     Scenario {
         initial: vec![put("a", EXPIRING)],
         reader: vec!["a"],
-        budget: Budget { clock_steps: 1, ..NONE },
+        budget: FaultBudget { clock_steps: 1, ..NONE },
         goals: vec![Goal::LockedKeyExpires, Goal::ReadFindsExpired, Goal::ConditionFailed],
         ..Scenario::new("expiry", vec![reading, extending])
     }
@@ -272,7 +272,7 @@ pub fn two_passes() -> Scenario {
         initial: vec![put("a", EXPIRING)],
         writer: vec![increment("c")],
         read_only: vec![get("a"), get("c")],
-        budget: Budget { clock_steps: 1, ..NONE },
+        budget: FaultBudget { clock_steps: 1, ..NONE },
         goals: vec![Goal::PassesAgree, Goal::PassesDiffer, Goal::ReadPassesUncommitted],
         ..Scenario::new("two passes", vec![increments("ac")])
     }
@@ -306,7 +306,7 @@ pub fn touched_twice() -> Scenario {
 pub fn default_cut() -> Scenario {
     Scenario {
         cut: Some(CutKind::Default),
-        budget: Budget { clock_steps: 1, ..NONE },
+        budget: FaultBudget { clock_steps: 1, ..NONE },
         goals: vec![
             Goal::BlockedByHold,
             Goal::DrainRecovers,
@@ -324,7 +324,7 @@ pub fn cut_with_duplicates() -> Scenario {
     Scenario {
         name: "cut with duplicates",
         transactions: vec![vec![increment("a"), increment("b"), get("c")]],
-        budget: Budget { duplicates: 1, ..NONE },
+        budget: FaultBudget { duplicates: 1, ..NONE },
         ..default_cut()
     }
 }
@@ -345,41 +345,53 @@ pub fn instant_cut() -> Scenario {
 #[must_use]
 pub fn large() -> Vec<Scenario> {
     let larger = |name, budget, scenario| Scenario { name, budget, ..scenario };
-    let recovering = Budget { recoveries: 1, cleanups: 1, ..NONE };
-    let late = Budget { clock_steps: 1, ..NONE };
+    let recovering = FaultBudget { recoveries: 1, cleanups: 1, ..NONE };
+    let late = FaultBudget { clock_steps: 1, ..NONE };
     vec![
         larger(
             "one transaction with every fault",
-            Budget { timeouts: 1, rejections: 1, duplicates: 1, deadlines: 1, ..recovering },
+            FaultBudget { timeouts: 1, rejections: 1, duplicates: 1, deadlines: 1, ..recovering },
             recovery(),
         ),
         larger(
             "two attempts with recovery",
-            Budget { timeouts: 1, kills: 1, ..recovering },
+            FaultBudget { timeouts: 1, kills: 1, ..recovering },
             Scenario { attempts_max: 2, ..recovery() },
         ),
-        larger("contention with a timeout", Budget { timeouts: 1, ..NONE }, contention()),
+        larger("contention with a timeout", FaultBudget { timeouts: 1, ..NONE }, contention()),
         larger(
             "wound-wait with a timeout",
-            Budget { wounds: 1, timeouts: 1, ..NONE },
+            FaultBudget { wounds: 1, timeouts: 1, ..NONE },
             waiting_commit(),
         ),
         larger(
             "reservation with recovery",
-            Budget { wounds: 1, recoveries: 1, ..NONE },
+            FaultBudget { wounds: 1, recoveries: 1, ..NONE },
             reservation(),
         ),
-        larger("contention with recovery", Budget { recoveries: 1, ..NONE }, contention()),
-        larger("write skew with a duplicate", Budget { duplicates: 1, ..late }, write_skew()),
+        larger("contention with recovery", FaultBudget { recoveries: 1, ..NONE }, contention()),
+        larger("write skew with a duplicate", FaultBudget { duplicates: 1, ..late }, write_skew()),
         larger(
             "retried request with recovery",
-            Budget { timeouts: 1, recoveries: 1, ..NONE },
+            FaultBudget { timeouts: 1, recoveries: 1, ..NONE },
             retried_request(),
         ),
-        larger("single reads with a duplicate", Budget { duplicates: 1, ..NONE }, single_reads()),
-        larger("expiry with recovery", Budget { recoveries: 1, ..late }, expiry()),
-        larger("cut with lost messages", Budget { timeouts: 1, kills: 1, ..late }, default_cut()),
-        larger("instant cut with lost messages", Budget { timeouts: 1, ..late }, instant_cut()),
+        larger(
+            "single reads with a duplicate",
+            FaultBudget { duplicates: 1, ..NONE },
+            single_reads(),
+        ),
+        larger("expiry with recovery", FaultBudget { recoveries: 1, ..late }, expiry()),
+        larger(
+            "cut with lost messages",
+            FaultBudget { timeouts: 1, kills: 1, ..late },
+            default_cut(),
+        ),
+        larger(
+            "instant cut with lost messages",
+            FaultBudget { timeouts: 1, ..late },
+            instant_cut(),
+        ),
         larger(
             "instant cut with two transactions",
             NONE,

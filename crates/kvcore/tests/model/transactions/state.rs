@@ -11,7 +11,7 @@ use placement::PartitionId;
 use super::history::{History, Request};
 use super::partition::{PARTITIONS, Partition};
 use super::readers::{Passes, Reader};
-use super::scenarios::Budget;
+use super::scenarios::FaultBudget;
 use super::shared::Shared;
 
 #[derive(Clone, Debug, Hash, PartialEq)]
@@ -29,7 +29,7 @@ pub struct State {
     pub reader: Shared<Reader>,
     pub passes: Shared<Passes>,
     pub history: Shared<History>,
-    pub remaining: Budget,
+    pub remaining: FaultBudget,
 }
 
 /// A transaction in progress.
