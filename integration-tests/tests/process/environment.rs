@@ -115,19 +115,19 @@ async fn bursts_of_connections_do_not_exhaust_the_file_descriptors() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_metric_names_of_the_first_release_are_served() -> anyhow::Result<()> {
+async fn the_metrics_of_connections_peers_and_the_store_are_served() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     fill(&cluster, "v").await?;
-    wait_for("the old names", READY_DEADLINE, async || {
+    wait_for("the metrics", READY_DEADLINE, async || {
         let text = metrics(&cluster).await.map_err(|error| format!("{error:#}"))?;
         let missing = [
-            "ringkv_info{version=",
-            "ringkv_http_connections_total ",
-            "ringkv_peer_frames_total{kind=\"messages\"} ",
-            "ringkv_forwarded_requests_per_frame_count ",
-            "ringkv_store_background_errors ",
-            "ringkv_snapshot_bytes_received_total ",
-            "ringkv_snapshot_bytes_sent_total ",
+            "ringkv_build_info{version=",
+            "ringkv_http_connections_accepted_total ",
+            "ringkv_peer_frames_sent_total{kind=\"messages\"} ",
+            "ringkv_peer_requests_per_frame_count ",
+            "ringkv_store_background_errors_total ",
+            "ringkv_snapshot_received_bytes_total ",
+            "ringkv_snapshot_sent_bytes_total ",
         ]
         .into_iter()
         .find(|name| !text.lines().any(|line| line.starts_with(name)));

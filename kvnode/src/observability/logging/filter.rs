@@ -4,28 +4,9 @@
 use thiserror::Error;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-/// Module names of earlier releases that the setting still accepts, each with its current module.
-const ALIASES: [(&str, &str); 19] = [
-    ("kvnode::alarms", "kvnode::observability::alarms"),
-    ("kvnode::copy", "kvnode::snapshot"),
-    ("kvnode::copy::receive", "kvnode::snapshot::receive"),
-    ("kvnode::copy::serve", "kvnode::snapshot::serve"),
-    ("kvnode::founding", "kvnode::control::bootstrap"),
-    ("kvnode::http", "kvnode::frontend"),
-    ("kvnode::http::audit", "kvnode::http::server::audit"),
-    ("kvnode::http::batch", "kvnode::http::kv::batch"),
-    ("kvnode::http::keys", "kvnode::http::kv::keys"),
-    ("kvnode::http::serve", "kvnode::frontend::accept"),
-    ("kvnode::http::serve", "kvnode::http::server::connections"),
-    ("kvnode::http::slow", "kvnode::http::server::slow"),
-    ("kvnode::registration", "kvnode::control::registration"),
-    ("kvnode::repairer", "kvnode::control::eviction"),
-    ("kvnode::router", "kvnode::replica"),
-    ("kvnode::router::local", "kvnode::replica::store"),
-    ("kvnode::threads", "kvnode::runtime::threads"),
-    ("kvnode::view_keeper", "kvnode::control::view_refresh"),
-    ("storage::no_room", "storage::disk_full"),
-];
+/// The modules that the manual's examples name, each with a module that its level also applies to.
+const ALIASES: [(&str, &str); 2] =
+    [("kvnode::http", "kvnode::frontend"), ("kvnode::router", "kvnode::replica")];
 
 /// An invalid log level.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -89,10 +70,9 @@ mod tests {
         assert!(filter.would_enable("kvnode::node", &Level::INFO));
         assert!(!filter.would_enable("kvnode::node", &Level::DEBUG));
         assert!(filter.would_enable("kvnode::http::serve", &Level::DEBUG));
-        let old = parse("kvnode::copy=debug").expect("it is well-formed");
-        assert!(old.would_enable("kvnode::snapshot::receive", &Level::DEBUG));
-        let old = parse("storage::no_room=debug").expect("it is well-formed");
-        assert!(old.would_enable("storage::disk_full", &Level::DEBUG));
+        assert!(filter.would_enable("kvnode::frontend::accept", &Level::DEBUG));
+        let router = parse("kvnode::router=debug").expect("it is well-formed");
+        assert!(router.would_enable("kvnode::replica::store", &Level::DEBUG));
         assert!(!filter.would_enable("h2::proto::streams", &Level::ERROR));
         let filter = parse("info,h2=debug").expect("it is well-formed");
         assert!(filter.would_enable("h2::proto::streams", &Level::DEBUG));

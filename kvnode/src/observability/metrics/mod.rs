@@ -4,7 +4,6 @@
 //! Requests are counted in a fixed table of atomics, which costs a few nanoseconds per request,
 //! uses constant memory, and needs no draining.
 
-mod aliases;
 mod help;
 mod totals;
 
@@ -274,8 +273,7 @@ impl Metrics {
         self.http.render(&mut text);
         self.redis.render(&mut text);
         self.render_process(&mut text);
-        let aliased = aliases::render(&text);
-        text + &aliased
+        text
     }
 
     fn render_process(&self, text: &mut String) {
