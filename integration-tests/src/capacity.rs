@@ -246,7 +246,7 @@ async fn join(cluster: &Cluster, options: &Options) -> anyhow::Result<()> {
     ensure!(plan.reason.is_none(), "the join was aborted: {:?}", plan.reason);
     let (moves, mebibytes) = (plan.moves.len(), plan.bytes_total >> 20);
     println!("n4 serves after {:.1?}: {moves} moves, {mebibytes} MiB", started.elapsed());
-    kvctl_with_retries(cluster, &["migrate", "finish", "--yes"]).await?;
+    kvctl_with_retries(cluster, &["migrate", "end-grace", "--yes"]).await?;
     let is_finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
     wait_plan(cluster, "the plan to finish", 0, STAGE_TIMEOUT, is_finished).await?;
     println!("the plan has finished after {:.1?}", started.elapsed());

@@ -176,7 +176,7 @@ impl Churn {
             return Ok(());
         };
         if !matches!(change, Change::Loss | Change::Isolation) {
-            kvctl_with_retries(cluster, &["migrate", "finish", "--yes"]).await?;
+            kvctl_with_retries(cluster, &["migrate", "end-grace", "--yes"]).await?;
         }
         wait_plan(cluster, "the plan's end", self.last - 1, deadline(cluster), is_finished).await?;
         for index in nodes {

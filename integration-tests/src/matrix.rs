@@ -316,7 +316,7 @@ impl Runner {
         // Without a grace period the plan may finish at any time, and a finished plan rejects the
         // command.
         if plan.grace_ends_at.is_some() {
-            kvctl_ok(&self.cluster, &["migrate", "finish", "--yes"]).await?;
+            kvctl_ok(&self.cluster, &["migrate", "end-grace", "--yes"]).await?;
         }
         let finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
         let plan =
@@ -352,7 +352,7 @@ impl Runner {
         if cell.point == KillPoint::Retiring {
             let serving = |plan: &PlanRecord| plan.is_serving();
             wait_plan(&self.cluster, "serving", self.plan, PLAN_DEADLINE, serving).await?;
-            kvctl_ok(&self.cluster, &["migrate", "finish", "--yes"]).await?;
+            kvctl_ok(&self.cluster, &["migrate", "end-grace", "--yes"]).await?;
         }
         let reached = |plan: &PlanRecord| cell.point.is_reached(plan);
         let plan =

@@ -68,7 +68,7 @@ pub async fn serve(cluster: &Cluster, after: u64) -> anyhow::Result<PlanRecord> 
 
 /// Ends the grace period and waits until the plan has finished.
 pub async fn finish(cluster: &Cluster, after: u64) -> anyhow::Result<PlanRecord> {
-    kvctl_ok(cluster, &["migrate", "finish", "--yes"]).await?;
+    kvctl_ok(cluster, &["migrate", "end-grace", "--yes"]).await?;
     let finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
     wait_plan(cluster, "the plan's end", after, PLAN_DEADLINE, finished).await
 }

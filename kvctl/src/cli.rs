@@ -344,43 +344,6 @@ mod tests {
     }
 
     #[test]
-    fn renamed_flags_keep_their_old_names() {
-        let renamed = [
-            ("backup create d --read-timeout 1s", "backup create d --patience 1s"),
-            ("restore d --read-timeout 1s", "restore d --patience 1s"),
-            ("mirror a b --read-timeout 1s", "mirror a b --patience 1s"),
-            ("init --initial-nodes a:1", "init --founders a:1"),
-            ("credentials renew --new-ca", "credentials renew --new-authority"),
-            ("credentials renew --retire-ca", "credentials renew --retire-authority"),
-            ("backup create d --bytes-per-second 2MiB", "backup create d --rate 2MiB"),
-            ("restore d --bytes-per-second 2MiB", "restore d --rate 2MiB"),
-            ("mirror a b --bytes-per-second 2MiB", "mirror a b --rate 2MiB"),
-            ("init --replication-factor 5", "init --rf 5"),
-            ("init --vnodes 7", "init --vnodes-per-node 7"),
-            ("ring diff --replication-factor 5", "ring diff --rf 5"),
-            ("ring diff --vnodes 7", "ring diff --vnodes-per-node 7"),
-            ("ring diff --data-size 1TiB", "ring diff --bytes 1TiB"),
-            ("ring show --owners", "ring show --partitions"),
-            ("simulate balance --replication-factor 5", "simulate balance --rf 5"),
-            ("simulate balance --distribution zipf", "simulate balance --dist zipf"),
-            ("simulate balance --value-size 7", "simulate balance --sizes 7"),
-            ("simulate strategies --data-size 1TiB", "simulate strategies --data 1TiB"),
-            ("simulate cache --nodes 7", "simulate cache --servers 7"),
-            ("simulate report --output-file f", "simulate report --file f"),
-            ("bench --prefix p", "bench --key-prefix p"),
-            ("token create t --admin --ttl 1h", "token create t --admin --expires 1h"),
-            ("import f --value-encoding text", "import f --values text"),
-        ];
-        let parsed = |line: &str| {
-            let arguments = std::iter::once("kvctl").chain(line.split(' '));
-            format!("{:?}", Cli::try_parse_from(arguments).expect(line))
-        };
-        for (new, old) in renamed {
-            assert_eq!(parsed(new), parsed(old));
-        }
-    }
-
-    #[test]
     fn a_missing_subcommand_prints_the_help() {
         let bare: [(&[&str], &str); 4] = [
             (&["kvctl"], "Key commands:"),

@@ -217,7 +217,8 @@ async fn an_interrupted_backup_is_not_listed_and_corruption_is_detected_and_repa
     let dir = BackupDir::new()?;
     put(&cluster, "key/", 60_000, "").await?;
 
-    let mut killed = spawn(&cluster, &["backup", "create", &dir.path, "--rate", "1MiB"])?;
+    let mut killed =
+        spawn(&cluster, &["backup", "create", &dir.path, "--bytes-per-second", "1MiB"])?;
     wait_for("a first chunk", READY_DEADLINE, async || {
         let chunks = dir.chunks().map_err(|error| error.to_string())?;
         if chunks.is_empty() { Err("no chunk yet".to_owned()) } else { Ok(()) }

@@ -98,11 +98,11 @@ async fn prepare(
 /// Advances the plan to a stage and holds it there.
 async fn reach(cluster: &Cluster, hold: &HoldFile, stage: KillPoint) -> anyhow::Result<()> {
     match stage {
-        // The plan stays in the grace period until `kvctl migrate finish`.
+        // The plan stays in the grace period until `kvctl migrate end-grace`.
         KillPoint::Grace => hold.release()?,
         KillPoint::Retiring => {
             hold.set(stage.hold_step())?;
-            kvctl_ok(cluster, &["migrate", "finish", "--yes"]).await?;
+            kvctl_ok(cluster, &["migrate", "end-grace", "--yes"]).await?;
         }
         _ => hold.set(stage.hold_step())?,
     }

@@ -68,7 +68,7 @@ async fn tokens_grant_their_scopes_until_they_are_revoked() -> anyhow::Result<()
             .await?;
         anyhow::Ok(String::from_utf8(output.stdout)?)
     };
-    let create = ["token", "create", "app", "--read", "app/", "--write", "app/", "--expires", "1d"];
+    let create = ["token", "create", "app", "--read", "app/", "--write", "app/", "--ttl", "1d"];
     let token = kvctl_ok(&cluster, &create).await?;
     let header = format!("Authorization: {}", bearer(&token));
     let observed = curl(&header, &url).await?;

@@ -132,7 +132,6 @@ pub struct ReadArgs {
     /// Maximum bytes per second to read from each partition, at least 1MiB [default: 64MiB].
     #[arg(
         long = "bytes-per-second",
-        alias = "rate",
         value_name = "BYTES",
         value_parser = parse_amount
     )]
@@ -140,7 +139,6 @@ pub struct ReadArgs {
     /// Fail if a partition stays unavailable for this long.
     #[arg(
         long = "read-timeout",
-        alias = "patience",
         value_name = "DURATION",
         value_parser = parse_duration,
         default_value = "2m"

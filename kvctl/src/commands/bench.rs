@@ -66,7 +66,7 @@ pub struct Args {
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Prefix of the benchmark keys, which remain in the cluster afterwards.
-    #[arg(long = "prefix", alias = "key-prefix", value_name = "PREFIX", default_value = "bench-")]
+    #[arg(long = "prefix", value_name = "PREFIX", default_value = "bench-")]
     key_prefix: String,
     /// Number of load generator threads [default: one per core, at most 2].
     #[arg(long, value_parser = within(1_u16, 64))]

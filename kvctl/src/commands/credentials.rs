@@ -47,14 +47,10 @@ enum Command {
         #[arg(value_name = "NAME")]
         names: Vec<NodeName>,
         /// Create a new CA and trust it alongside the old CA.
-        #[arg(
-            long = "new-ca",
-            alias = "new-authority",
-            conflicts_with_all = ["names", "retire_authority"]
-        )]
+        #[arg(long = "new-ca", conflicts_with_all = ["names", "retire_authority"])]
         new_authority: bool,
         /// Stop trusting all CAs except the newest.
-        #[arg(long = "retire-ca", alias = "retire-authority", conflicts_with = "names")]
+        #[arg(long = "retire-ca", conflicts_with = "names")]
         retire_authority: bool,
     },
 }

@@ -36,7 +36,7 @@ pub struct Args {
     #[arg(long, value_name = "N", value_parser = whole::<u32>)]
     limit: Option<u32>,
     /// Keep printing new entries until interrupted. JSON output then has one entry per line.
-    #[arg(long, short, alias = "watch")]
+    #[arg(long, short)]
     follow: bool,
 }
 

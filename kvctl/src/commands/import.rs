@@ -58,7 +58,7 @@ pub struct Args {
     pattern: Option<String>,
     /// How the field or column `value` is encoded [default: base64 in the exports of etcd and
     /// Consul, otherwise text].
-    #[arg(long = "value-encoding", alias = "values", value_name = "ENCODING")]
+    #[arg(long = "value-encoding", value_name = "ENCODING")]
     values: Option<Encoding>,
     /// Import an etcd export even if none of its keys has a value.
     #[arg(long)]

@@ -29,7 +29,6 @@ pub struct Args {
     /// Comma-separated peer addresses of the initial nodes [default: the nodes at --endpoints].
     #[arg(
         long,
-        alias = "founders",
         value_delimiter = ',',
         value_parser = trimmed,
         value_name = "ADDRESSES"
@@ -38,12 +37,11 @@ pub struct Args {
     #[command(flatten)]
     sizing: Sizing,
     /// Number of replicas per partition.
-    #[arg(long, alias = "rf", default_value_t = 3, value_parser = whole::<u8>)]
+    #[arg(long, default_value_t = 3, value_parser = whole::<u8>)]
     replication_factor: u8,
     /// Virtual nodes (vnodes) per unit of node weight; used only with --policy random.
     #[arg(
         long = "vnodes",
-        alias = "vnodes-per-node",
         value_name = "VNODES",
         hide_short_help = true,
         default_value_t = 128,

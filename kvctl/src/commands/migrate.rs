@@ -35,7 +35,7 @@ enum Command {
         /// Plan ID [default: the last plan].
         plan: Option<u64>,
         /// List every move instead of a summary; `-o wide` also does.
-        #[arg(long, alias = "all")]
+        #[arg(long)]
         moves: bool,
     },
     /// Explain what a plan is waiting for and what to do about it.
@@ -63,7 +63,6 @@ enum Command {
     /// Roll back to the previous ring during the grace period; no writes are lost.
     Rollback(action::RollbackArgs),
     /// End a plan's grace period now, and delete the old replicas.
-    #[command(alias = "finish")]
     EndGrace(action::Args),
     /// Show or change the transfer limits and the grace period.
     Throttle(throttle::Args),

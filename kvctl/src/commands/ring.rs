@@ -32,7 +32,7 @@ enum Command {
     /// Show the current ring.
     Show {
         /// Also list the owners of each partition.
-        #[arg(long = "owners", alias = "partitions")]
+        #[arg(long = "owners")]
         partitions: bool,
     },
     /// Show the partition and owners of a key; keys with the same {tag} share a partition.

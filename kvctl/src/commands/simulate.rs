@@ -63,7 +63,7 @@ struct ReportArgs {
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Output file [default: standard output].
-    #[arg(long = "output-file", alias = "file")]
+    #[arg(long = "output-file")]
     file: Option<PathBuf>,
 }
 

@@ -33,12 +33,7 @@ enum Command {
         #[command(flatten)]
         allowed: ScopeArgs,
         /// Lifetime of the token, such as 90d [default: no expiry].
-        #[arg(
-            long = "ttl",
-            alias = "expires",
-            value_parser = parse_duration,
-            value_name = "DURATION"
-        )]
+        #[arg(long = "ttl", value_parser = parse_duration, value_name = "DURATION")]
         expires: Option<Duration>,
     },
     /// List the tokens.

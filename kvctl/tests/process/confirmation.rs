@@ -43,7 +43,7 @@ fn without_a_terminal_nothing_is_destroyed_or_moved_unless_that_is_confirmed() {
         &["reweight", "n1", "2", "--now"],
         &["migrate", "cancel"],
         &["migrate", "rollback", "3"],
-        &["migrate", "finish"],
+        &["migrate", "end-grace"],
         &["migrate", "throttle", "--grace", "0"],
     ];
     for arguments in guarded {

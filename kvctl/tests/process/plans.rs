@@ -383,8 +383,6 @@ fn plan_actions_and_settings_are_sent_to_the_cluster() {
         ("cancel", "cancelled"),
         ("rollback", "started"),
         ("end-grace", "is finishing"),
-        // An alias, for compatibility with the previous release.
-        ("finish", "is finishing"),
     ];
     for (verb, done) in verbs {
         let action = if done == "is finishing" { "end_grace" } else { verb };
@@ -488,7 +486,7 @@ fn synthetic_rings_are_compared_without_a_cluster() {
         "4096",
         "--add",
         "1",
-        "--bytes",
+        "--data-size",
         "24TiB",
     ]);
     assert!(output.status.success(), "{}", stderr(&output));
@@ -499,7 +497,7 @@ transfers    99 replicas move (fewest possible: 99), 0.81% of all
 ";
     assert!(printed.starts_with(heading), "{printed}");
     assert!(printed.contains("594.00 GiB of 72.00 TiB moves"), "{printed}");
-    assert_eq!(stdout(&run(&["--synthetic", "120..121", "--bytes", "24TiB"])), printed);
+    assert_eq!(stdout(&run(&["--synthetic", "120..121", "--data-size", "24TiB"])), printed);
     let json: Value =
         serde_json::from_slice(&run(&["--synthetic", "4..5", "-o", "json"]).stdout).unwrap();
     assert_eq!((&json["nodes_before"], &json["nodes_after"]), (&json!(4), &json!(5)));

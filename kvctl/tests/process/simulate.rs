@@ -44,7 +44,8 @@ fn balance_is_measured_against_theory_and_the_knee_is_named() {
 #[test]
 fn the_same_seed_gives_the_same_numbers_on_any_number_of_threads() {
     let of_threads = |threads| {
-        let zipf = ["--dist", "zipf", "--sizes", "lognormal:300:1", "--threads", threads];
+        let zipf =
+            ["--distribution", "zipf", "--value-size", "lognormal:300:1", "--threads", threads];
         json(&[&["change", "--fail", "n2"], SMALL, &zipf].concat())
     };
     let one = of_threads("1");
@@ -80,7 +81,7 @@ fn every_change_moves_what_it_must_and_no_key_outside_the_difference() {
 
 #[test]
 fn strategies_report_their_limitations() {
-    let study = json(&[&["strategies", "--data", "24TiB"], SMALL].concat());
+    let study = json(&[&["strategies", "--data-size", "24TiB"], SMALL].concat());
     let movement = study["sheets"]["movement"].as_array().unwrap();
     let of = |strategy: &str, change: &str| {
         let found = movement.iter().find(|r| r["strategy"] == strategy && r["change"] == change);
@@ -165,7 +166,8 @@ fn the_report_is_self_contained() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("report.html");
     let fleet = ["--nodes", "9", "--partitions", "256", "--keys", "5000"];
-    let output = simulate(&[&["report", "--file", path.to_str().unwrap()], &fleet[..]].concat());
+    let output =
+        simulate(&[&["report", "--output-file", path.to_str().unwrap()], &fleet[..]].concat());
     assert!(output.status.success(), "{}", stderr(&output));
     let html = std::fs::read_to_string(path).unwrap();
     for part in ["<h1>", "Balance by vnode count", "zone z1 is lost", "A hot key", "</html>"] {
@@ -188,14 +190,14 @@ fn invalid_arguments_are_rejected_with_exit_code_2() {
         &["balance", "--nodes", "2", "--zones", "3"],
         &["balance", "--weights", "1,0"],
         &["balance", "--partitions", "1000"],
-        &["balance", "--rf", "0"],
-        &["balance", "--rf", "8"],
+        &["balance", "--replication-factor", "0"],
+        &["balance", "--replication-factor", "8"],
         &["balance", "--nodes", "5000"],
         &["balance", "--vnodes-max", "65536", "--weights", "1000"],
-        &["balance", "--sizes", "big"],
-        &["balance", "--sizes", "lognormal:0:1"],
-        &["balance", "--sizes", "file:/nonexistent"],
-        &["balance", "--dist", "zipf", "--zipf-exponent", "-1"],
+        &["balance", "--value-size", "big"],
+        &["balance", "--value-size", "lognormal:0:1"],
+        &["balance", "--value-size", "file:/nonexistent"],
+        &["balance", "--distribution", "zipf", "--zipf-exponent", "-1"],
         &["balance", "--keys", "0"],
         &["balance", "--input", "/nonexistent"],
         &["balance", "--gain", "2"],
@@ -212,7 +214,7 @@ fn invalid_arguments_are_rejected_with_exit_code_2() {
         &["strategies", "--remove", "121"],
         &["strategies", "--weights", "0"],
         &["hot-key", "--shares", "1.5"],
-        &["cache", "--servers", "1"],
+        &["cache", "--nodes", "1"],
         &["cache", "--windows", "1"],
     ];
     for arguments in wrong {

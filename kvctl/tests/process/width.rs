@@ -192,7 +192,7 @@ fn no_table_is_wider_than_the_terminal_and_o_wide_shows_all_of_it() {
             &["migrate", "show"],
             "1000       storage-eu-west-1a-017  storage-eu-west-1a-020  catching up",
         ),
-        (&["ring", "show", "--partitions"], "storage-eu-west-1c-022"),
+        (&["ring", "show", "--owners"], "storage-eu-west-1c-022"),
         (&["ring", "history"], "drain storage-eu-west-1b-018, drain storag..."),
         (&["ring", "verify"], "unknown"),
         (&["ring", "diff", "--nodes", "9", "--moves"], "GAINED BY"),

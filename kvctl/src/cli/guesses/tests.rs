@@ -79,7 +79,6 @@ fn a_prefix_flag_selects_keys_to_list_or_watch() {
 fn the_spellings_of_redis_cli_and_etcdctl_work_or_get_a_hint() {
     check_same("SET Key VALUE", "put Key VALUE");
     check_same("GET KEY", "get KEY");
-    check_same("migrate throttle --rate 1MiB", "migrate throttle --bytes-per-second 1MiB");
     assert_eq!(printed("help version"), printed("version"));
     assert_eq!(hint("set a 1 EX 10"), TTL_HINT);
     assert_eq!(hint("del a/ --prefix"), "use `kvctl del --prefix PREFIX`");

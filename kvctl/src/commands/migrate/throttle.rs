@@ -18,7 +18,7 @@ use crate::output::{self, Format, bytes, entry, note, span};
 #[group(skip)]
 pub struct Args {
     /// Transfer rate limit per node and direction, such as 32MiB; 0 pauses the transfers of plans.
-    #[arg(long, alias = "rate", value_parser = parse_amount, value_name = "BYTES")]
+    #[arg(long, value_parser = parse_amount, value_name = "BYTES")]
     bytes_per_second: Option<u64>,
     /// Maximum concurrent transfers per node and direction.
     #[arg(long, value_parser = positive::<u32>, value_name = "N")]

@@ -42,7 +42,7 @@ pub struct Args {
     #[arg(long, default_value_t = 4096, value_parser = parse_partitions)]
     partitions: u32,
     /// Number of replicas per partition in hypothetical rings.
-    #[arg(long, alias = "rf", default_value_t = 3, value_parser = whole::<u8>)]
+    #[arg(long, default_value_t = 3, value_parser = whole::<u8>)]
     replication_factor: u8,
     /// Placement policy of hypothetical rings: balanced or random.
     #[arg(long, default_value = "balanced", value_parser = parse_policy)]
@@ -50,14 +50,13 @@ pub struct Args {
     /// Virtual nodes (vnodes) per unit of node weight; used only with --policy random.
     #[arg(
         long = "vnodes",
-        alias = "vnodes-per-node",
         value_name = "VNODES",
         default_value_t = 128,
         value_parser = whole::<u32>
     )]
     vnodes_per_node: u32,
     /// Total data size before replication, such as 24TiB, to estimate how much data moves.
-    #[arg(long = "data-size", alias = "bytes", value_name = "SIZE", value_parser = parse_amount)]
+    #[arg(long = "data-size", value_name = "SIZE", value_parser = parse_amount)]
     bytes: Option<u64>,
     /// Also list each partition that changes.
     #[arg(long)]

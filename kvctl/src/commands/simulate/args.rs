@@ -143,7 +143,7 @@ pub struct StrategiesArgs {
     #[arg(long, default_value_t = 128, value_parser = whole::<u32>)]
     vnodes: u32,
     /// Total data size, such as 24TiB, to estimate how much data moves.
-    #[arg(long = "data-size", alias = "data", value_name = "SIZE", value_parser = parse_amount)]
+    #[arg(long = "data-size", value_name = "SIZE", value_parser = parse_amount)]
     data: Option<u64>,
     #[command(flatten)]
     workload: WorkloadArgs,
@@ -190,7 +190,6 @@ pub struct CacheArgs {
     /// Number of cache servers.
     #[arg(
         long = "nodes",
-        alias = "servers",
         value_name = "NODES",
         default_value_t = 10,
         value_parser = within(2_u32, 1000)
@@ -256,7 +255,7 @@ struct FleetArgs {
     #[arg(long, default_value_t = 4096, value_parser = whole::<u32>)]
     partitions: u32,
     /// Number of replicas per partition.
-    #[arg(long, alias = "rf", default_value_t = 3, value_parser = whole::<u8>)]
+    #[arg(long, default_value_t = 3, value_parser = whole::<u8>)]
     replication_factor: u8,
 }
 
@@ -292,7 +291,6 @@ struct WorkloadArgs {
     /// Key and request distribution.
     #[arg(
         long = "distribution",
-        alias = "dist",
         value_name = "DISTRIBUTION",
         value_enum,
         default_value_t = Dist::Uniform
@@ -304,7 +302,6 @@ struct WorkloadArgs {
     /// Value size in bytes: N, lognormal:MEDIAN:SIGMA, or file:PATH with one size per line.
     #[arg(
         long = "value-size",
-        alias = "sizes",
         value_name = "VALUE_SIZE",
         default_value = "1024",
         value_parser = parse_sizes

@@ -161,7 +161,7 @@ async fn finish_plan(cluster: &Cluster) -> anyhow::Result<()> {
     wait_for("the end of the plan", PLAN_DEADLINE, async || {
         let plan = newest_plan(cluster).await.map_err(|error| format!("{error:#}"))?;
         if plan.is_serving() {
-            let ended = kvctl_ok(cluster, &["migrate", "finish", "--yes"]).await;
+            let ended = kvctl_ok(cluster, &["migrate", "end-grace", "--yes"]).await;
             ended.map_err(|error| format!("{error:#}"))?;
         }
         if plan.phase == PlanPhase::Finished { Ok(()) } else { Err(format!("{plan:?}")) }
