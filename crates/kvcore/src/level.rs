@@ -151,8 +151,6 @@ impl Level {
 
     /// Transactions over any keys, and the cuts that keep them whole in backups.
     pub const TRANSACTIONS: Self = Self(15);
-    /// Clients can send many key requests in one stream.
-    pub const MULTIPLEXING: Self = Self(15);
 
     /// Transactions have priorities, prepare in parallel under contention, and renew their locks. They
     /// take effect at the time of their commit.

@@ -1,5 +1,4 @@
-//! `/v1/multiplex`: opens a [stream] of single-key requests, on an upgraded connection or in the
-//! bodies of a `POST`.
+//! `GET /v1/multiplex`: opens a [stream] of single-key requests on an upgraded connection.
 
 mod backlog;
 mod input;
@@ -8,31 +7,24 @@ mod stream;
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Extension;
-use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures_util::stream::{StreamExt, TryStreamExt, poll_fn};
-use http::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, UPGRADE};
-use http::request::Parts;
+use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderMap, HeaderName, Method, StatusCode};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use kvapi::ProblemCode;
-use kvapi::headers::CONTENT_TYPE_DEFAULT;
 use kvapi::multiplex::{MULTIPLEX_PATH, PROTOCOL};
 use kvcore::Level;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_util::io::StreamReader;
 
 use self::stream::Context;
 pub use self::stream::StreamOrigin;
-use super::key_params::Binary;
 use crate::frontend::limits::{DRAIN_TIME_MAX, SHUTDOWN_GRACE};
 use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::app::App;
@@ -76,41 +68,15 @@ pub async fn open_stream(
         );
         return Err(reject(ProblemCode::MalformedRequest, detail));
     };
-    let age_max = app.limits().stream_age_max;
-    let stream = UpgradedStream { context: context(app, head, age_max)?, socket };
+    if *app.stopping().borrow() {
+        return Err(reject(ProblemCode::ShuttingDown, "the node is shutting down"));
+    }
+
+    let origin = head.extensions.remove().expect("dispatch adds it for this path");
+    let context = Context { app, head, origin, arrival: stall::of_request() };
+    let stream = UpgradedStream { context, socket };
     let headers = [(CONNECTION, "upgrade"), (UPGRADE, PROTOCOL)];
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers, Extension(stream)).into_response())
-}
-
-/// Send many single-key requests in one request.
-///
-/// Both bodies are streams of binary frames, and flow at the same time. Most HTTP proxies do not support that, so
-/// prefer `GET` with `Upgrade`.
-#[utoipa::path(
-    post,
-    path = MULTIPLEX_PATH,
-    request_body(content = Option<Binary>, content_type = CONTENT_TYPE_DEFAULT),
-    responses((status = 200, description = "A stream of frames", content_type = CONTENT_TYPE_DEFAULT, body = Binary))
-)]
-pub async fn multiplex(
-    State(app): State<Arc<App>>,
-    _: Params<NoParams>,
-    request: Request,
-) -> Result<Response, ApiError> {
-    app.require_level(Level::MULTIPLEXING, "multiplexing")?;
-    let (head, body) = request.into_parts();
-    // At a maximum age, clients of 0.3.0 would open a connection for each unread request.
-    let context = context(app, head, Duration::MAX)?;
-    let (sender, mut receiver) = mpsc::channel(OUTPUT_CAPACITY);
-    let input = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
-    tokio::spawn(async move { context.serve(input, sender).await });
-    let frames = poll_fn(move |context| receiver.poll_recv(context));
-    let headers = [
-        (CONTENT_TYPE, CONTENT_TYPE_DEFAULT),
-        (CACHE_CONTROL, "no-store"),
-        (HeaderName::from_static("x-accel-buffering"), "no"),
-    ];
-    Ok((headers, Body::from_stream(frames.map(Ok::<Bytes, !>))).into_response())
 }
 
 impl UpgradedStream {
@@ -140,14 +106,6 @@ impl UpgradedStream {
 async fn linger(mut input: impl AsyncRead + Unpin) {
     let mut buffer = vec![0; 16 << 10];
     while let Ok(Ok(1..)) = timeout(SHUTDOWN_GRACE, input.read(&mut buffer)).await {}
-}
-
-fn context(app: Arc<App>, mut head: Parts, age_max: Duration) -> Result<Context, ApiError> {
-    if *app.stopping().borrow() {
-        return Err(reject(ProblemCode::ShuttingDown, "the node is shutting down"));
-    }
-    let origin = head.extensions.remove().expect("dispatch adds it for this path");
-    Ok(Context { app, head, origin, age_max, arrival: stall::of_request() })
 }
 
 fn has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {

@@ -82,7 +82,7 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(scan::scan))
         .routes(routes!(batch::batch))
         .routes(routes!(txn::txn))
-        .routes(routes!(multiplex::open_stream, multiplex::multiplex))
+        .routes(routes!(multiplex::open_stream))
         .routes(routes!(watch::watch, watch::watch_from))
         .routes(routes!(lock_queue::wait_for_lock))
         .routes(routes!(probes::live))

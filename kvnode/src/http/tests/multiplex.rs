@@ -4,9 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::stream::{self, TryStreamExt};
 use http::{Request, Response};
-use http_body_util::{BodyExt, StreamBody};
 use hyper_util::rt::TokioIo;
 use kvapi::multiplex::{
     CALLS_MAX, Frame, Kind, MULTIPLEX_PATH, PART_BYTES_MAX, PROTOCOL, encode_control,
@@ -17,7 +15,6 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_util::io::StreamReader;
 
 use super::TestServer;
 use super::fake::FakeNode;
@@ -60,29 +57,6 @@ impl TestStream {
             }
         });
         Self { outgoing, incoming: Box::new(incoming), input: BytesMut::new(), last_id: 0 }
-    }
-
-    /// Opens a stream as clients of 0.3.0 do.
-    async fn post(server: &TestServer) -> Self {
-        let socket = TcpStream::connect(server.address).await.unwrap();
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.unwrap();
-        tokio::spawn(connection);
-        let (outgoing, mut receiver) = mpsc::unbounded_channel::<Bytes>();
-        let body = stream::poll_fn(move |context| {
-            receiver.poll_recv(context).map(|it| Some(Ok::<_, !>(hyper::body::Frame::data(it?))))
-        });
-        let request = Request::post(MULTIPLEX_PATH).header("host", "127.0.0.1");
-        let response = sender.send_request(request.body(StreamBody::new(body)).unwrap());
-        let response = response.await.unwrap();
-        assert_eq!(response.status(), 200);
-        let body = response.into_body().into_data_stream().map_err(std::io::Error::other);
-        Self {
-            outgoing,
-            incoming: Box::new(StreamReader::new(body)),
-            input: BytesMut::new(),
-            last_id: 0,
-        }
     }
 
     /// Sends a request, and returns its ID.
@@ -280,18 +254,30 @@ async fn a_stopping_node_completes_the_requests_that_it_has_read_and_executes_no
 }
 
 #[tokio::test]
-async fn only_an_upgraded_stream_has_a_maximum_age() {
+async fn a_stream_ends_at_its_maximum_age() {
     let limits = ClientLimits { stream_age_max: Duration::from_millis(50), ..Default::default() };
     let server = TestServer::start(FakeNode::bootstrapped(), limits).await;
-    let (mut posted, mut upgraded) =
-        (TestStream::post(&server).await, TestStream::open(&server).await);
-    assert!(upgraded.expect(Kind::GoAway, 0).await.head.ends_with(b"maximum age"));
-    assert_eq!(upgraded.next().await, None);
+    let mut stream = TestStream::open(&server).await;
+    assert!(stream.expect(Kind::GoAway, 0).await.head.ends_with(b"maximum age"));
+    assert_eq!(stream.next().await, None);
+}
+
+#[tokio::test]
+async fn a_ping_is_echoed() {
+    let server = TestServer::bootstrapped().await;
+    let mut stream = TestStream::open(&server).await;
     let mut ping = BytesMut::new();
     encode_control(&mut ping, Kind::Ping, 7, "");
-    posted.outgoing.send(ping.freeze()).unwrap();
-    posted.expect(Kind::Ping, 7).await;
-    assert_eq!(posted.call("PUT", "/v1/kv/a", "v").await.status(), 204);
+    stream.outgoing.send(ping.freeze()).unwrap();
+    stream.expect(Kind::Ping, 7).await;
+    assert_eq!(stream.call("PUT", "/v1/kv/a", "v").await.status(), 204);
+}
+
+#[tokio::test]
+async fn a_post_opens_no_stream() {
+    let server = TestServer::bootstrapped().await;
+    let response = server.connect().await.request("POST /v1/multiplex", "", b"").await;
+    assert_eq!(response.status, 405);
 }
 
 #[tokio::test]

@@ -74,7 +74,6 @@ pub(super) struct Context {
     /// The head of the HTTP request, which has the token.
     pub head: Parts,
     pub origin: StreamOrigin,
-    pub age_max: Duration,
     /// The arrival of the HTTP request. The stream ends with the first stall after it.
     pub arrival: Arrival,
 }
@@ -117,7 +116,7 @@ impl Context {
         let mut turn_work = 0;
 
         let mut stopping = pin!(signaled(self.app.stopping()));
-        let mut aged = pin!(sleep(self.age_max));
+        let mut aged = pin!(sleep(self.app.limits().stream_age_max));
         let period = IDLE_INTERVAL.min(self.app.limits().idle_timeout);
         let mut ticks = interval_at(tokio::time::Instant::now() + period, period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
