@@ -1,7 +1,9 @@
 //! `POST /v1/batch`: many operations in one request.
 
+mod bounds;
+mod fields;
+
 use std::fmt;
-use std::marker::PhantomData;
 
 use base64::Engine;
 use base64::alphabet::STANDARD;
@@ -10,6 +12,8 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
+pub use self::bounds::Bounds;
+use self::fields::Fields;
 use crate::bounded::{NotText, Scalar, not_text};
 use crate::paths::encode_key64;
 use crate::problem::{Outcome, Problem};
@@ -59,20 +63,16 @@ pub struct BatchRequest {
 
 /// Deserializes at most [`BATCH_OPS_MAX`] operations. Stops early, because a small operation takes
 /// many times its JSON size in memory.
-pub(crate) fn deserialize_ops<'de, D, Op>(ops: D) -> Result<Vec<Op>, D::Error>
-where
-    D: Deserializer<'de>,
-    Op: Deserialize<'de>,
-{
-    struct Ops<Op>(Vec<Op>);
-    impl<'de, Op: Deserialize<'de>> Deserialize<'de> for Ops<Op> {
+pub(crate) fn deserialize_ops<'de, D: Deserializer<'de>>(ops: D) -> Result<Vec<BatchOp>, D::Error> {
+    struct Ops(Vec<BatchOp>);
+    impl<'de> Deserialize<'de> for Ops {
         fn deserialize<D: Deserializer<'de>>(ops: D) -> Result<Self, D::Error> {
-            ops.deserialize_seq(OpsVisitor(PhantomData)).map(Self)
+            ops.deserialize_seq(OpsVisitor).map(Self)
         }
     }
-    struct OpsVisitor<Op>(PhantomData<Op>);
-    impl<'de, Op: Deserialize<'de>> Visitor<'de> for OpsVisitor<Op> {
-        type Value = Vec<Op>;
+    struct OpsVisitor;
+    impl<'de> Visitor<'de> for OpsVisitor {
+        type Value = Vec<BatchOp>;
 
         fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
             formatter.write_str("a list of operations")
@@ -132,7 +132,7 @@ pub fn is_for_now(status: u16) -> bool {
 /// One operation. Keys and values are text, or arbitrary bytes in base64. Omit the conditions and
 /// amounts that you do not need: an operation that takes them rejects `null`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(try_from = "Fields", deny_unknown_fields)]
 pub struct BatchOp {
     /// The operation type.
     pub op: OpKind,
@@ -160,7 +160,6 @@ pub struct BatchOp {
     pub ttl: Option<TtlField>,
     /// For `incr`: the amount to add (default: 1).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(deserialize_with = "not_text")]
     pub by: Option<i64>,
     /// Apply only if the key has this version. `*` matches any version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -172,8 +171,13 @@ pub struct BatchOp {
     /// With a version in `if_match`: apply only if the key also expires at this time, in Unix
     /// milliseconds. 0 means that the key must not expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(deserialize_with = "not_text")]
     pub if_expires_at_ms: Option<u64>,
+    /// For `incr`: fail with 412 if the result would be lower.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min: Option<i64>,
+    /// For `incr`: fail with 412 if the result would be higher.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max: Option<i64>,
 }
 
 impl BatchOp {
@@ -192,6 +196,8 @@ impl BatchOp {
             if_match: None,
             if_none_match: None,
             if_expires_at_ms: None,
+            min: None,
+            max: None,
         }
     }
 
@@ -223,6 +229,18 @@ impl BatchOp {
     #[must_use]
     pub fn incr(key: impl AsRef<[u8]>, by: i64) -> Self {
         Self { by: Some(by), ..Self::on(OpKind::Incr, key) }
+    }
+
+    /// Makes an `incr` fail like a false condition if its result would be out of bounds.
+    #[must_use]
+    pub fn within(self, Bounds { min, max }: Bounds) -> Self {
+        Self { min, max, ..self }
+    }
+
+    /// Returns the allowed results of an `incr`.
+    #[must_use]
+    pub fn bounds(&self) -> Bounds {
+        Bounds::new(self.min, self.max)
     }
 
     /// Checks which fields are set, and the form of the fields that do not depend on the cluster.
@@ -276,7 +294,7 @@ impl BatchOp {
         ];
         match rules.iter().find(|(is_broken, _)| *is_broken) {
             Some((_, rule)) => Err((*rule).to_owned()),
-            None => Ok(()),
+            None => self.bounds().check(self.op == Incr),
         }
     }
 

@@ -35,7 +35,6 @@ pub mod kv;
 pub mod last_backup;
 pub mod moment;
 pub mod multiplex;
-pub mod operation;
 pub mod overview;
 pub mod paths;
 pub mod plans;
@@ -63,6 +62,7 @@ pub use admin::{
     ReplicaInfo, ReplicaRole, ReplicaStats, RingHistory, RingHistoryEntry, TransferAnswer,
     TransferRequest,
 };
+pub use batch::Bounds;
 pub use client::{
     AnswerMeta, AppendOptions, Client, ClientCredentials, ClientError, ClientOptions, Endpoint,
     EndpointError, ErrorKind, GetAnswer, GetOptions, IdempotencyKey, IncrementOptions, KeyInfo,
@@ -74,7 +74,6 @@ pub use headers::{
     ConditionError, Consistency, KnownVersions, Precondition, ReadCondition, RouteMode,
 };
 pub use kv::{Directory, DirectoryNode, Health, LeaderHint, LocateAnswer, OwnerHint, RingDocument};
-pub use operation::Bounds;
 pub use paths::{
     KEY_BYTES_MAX, KeyCall, KeyEncoding, KeyPath, KeyPathError, VALUE_BYTES_MAX_CAP,
     VALUE_BYTES_MAX_DEFAULT,

@@ -52,15 +52,6 @@ pub struct PastRecovery {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RecoveryRequest {
-    /// The nodes to evict, as listed in the preview. They must never serve again.
-    #[schema(value_type = Vec<Name>)]
-    pub gone: Vec<NodeName>,
-}
-
-/// A [`RecoveryRequest`] that can also restart partitions of which no replica is left.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct RestartingRecoveryRequest {
     /// The nodes to evict, as they were reviewed. They must never serve again.
     #[serde(deserialize_with = "crate::bounded::node_set")]
     #[schema(value_type = Vec<Name>)]

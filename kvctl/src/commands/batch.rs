@@ -4,8 +4,7 @@ mod file;
 
 use std::path::PathBuf;
 
-use kvapi::batch::{OpKind, OpResult};
-use kvapi::operation::OperationsRequest;
+use kvapi::batch::{BatchRequest, OpKind, OpResult};
 use kvapi::{Outcome, ProblemCode};
 
 pub(super) use self::file::Operations;
@@ -36,12 +35,12 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             Ok(ops) if !ops.is_empty() => ops,
             ended => break ended.map(drop),
         };
-        let reads: Vec<bool> = ops.iter().map(|op| op.base.op == OpKind::Get).collect();
-        let results =
-            match client.execute_batch(&OperationsRequest::new(ops, operations.is_atomic)).await {
-                Ok(response) => response.results,
-                Err(error) => break Err(with_progress(counts.completed, error.into())),
-            };
+        let reads: Vec<bool> = ops.iter().map(|op| op.op == OpKind::Get).collect();
+        let results = match client.batch(&BatchRequest { ops, atomic: operations.is_atomic }).await
+        {
+            Ok(response) => response.results,
+            Err(error) => break Err(with_progress(counts.completed, error.into())),
+        };
         printer.print(&results);
         counts.record(&results, &reads);
         if may_be_overtaken(&results, &reads) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kvapi::recovery::{
-    PastRecovery, RECOVERY_PATH, RecoveryAnswer, RecoveryPreview, RestartingRecoveryRequest,
+    PastRecovery, RECOVERY_PATH, RecoveryAnswer, RecoveryPreview, RecoveryRequest,
 };
 
 use crate::exit::{Exit, Failure};
@@ -39,10 +39,8 @@ pub async fn run(globals: &Globals, Args { yes, restart_empty }: Args) -> Result
         Failure::new(Exit::CheckFailed, format!("invalid node name in the response: {error}"))
     })?;
     let lost = preview.partitions.iter().filter(|stuck| restart_empty && stuck.from.is_none());
-    let request = RestartingRecoveryRequest {
-        gone: lost_nodes,
-        restart_empty: lost.map(|it| it.partition).collect(),
-    };
+    let request =
+        RecoveryRequest { gone: lost_nodes, restart_empty: lost.map(|it| it.partition).collect() };
     let response: RecoveryAnswer = globals.client().order(RECOVERY_PATH, &request).await?;
     if response.partitions > 0 || !request.restart_empty.is_empty() {
         output::note(SPLIT_WARNING);

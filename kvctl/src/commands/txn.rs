@@ -29,7 +29,7 @@ pub struct Args {
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let given_key = args.idempotency_key.map(IdempotencyKey::new).transpose()?;
     let ops = Operations::check(&args.file, true)?.next_batch()?;
-    let is_read_only = ops.iter().all(|op| !op.base.op.is_write());
+    let is_read_only = ops.iter().all(|op| !op.op.is_write());
 
     let client = globals.client();
     let key = match given_key {
@@ -37,7 +37,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         None => client.generate_idempotency_key(WINDOW).await?,
     };
 
-    let results = match client.with_idempotency_key(key.clone()).execute_txn(ops).await {
+    let results = match client.with_idempotency_key(key.clone()).txn(ops).await {
         Ok(response) => response.results,
         Err(error) if error.outcome() == Outcome::Unknown => {
             let hint = format!(

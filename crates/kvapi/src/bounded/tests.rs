@@ -9,7 +9,7 @@ use crate::InitRequest;
 use crate::batch::{BatchOp, BatchRequest, OpKind, TtlField, VersionField};
 use crate::compaction::CompactionRequest;
 use crate::plans::{ChangeRequest, StageRequest};
-use crate::recovery::RestartingRecoveryRequest;
+use crate::recovery::RecoveryRequest;
 use crate::scrub::RepairCopiesRequest;
 use crate::token::Scopes;
 use crate::txn::TxnRequest;
@@ -50,7 +50,7 @@ fn long_lists_are_rejected_before_their_end() {
     check_stops::<InitRequest>(&body("founders"), "exceeds");
     check_stops::<CompactionRequest>(&body("nodes"), "exceeds");
     check_stops::<RepairCopiesRequest>(&body("nodes"), "exceeds");
-    check_stops::<RestartingRecoveryRequest>(&body("gone"), "exceeds");
+    check_stops::<RecoveryRequest>(&body("gone"), "exceeds");
     check_stops::<Scopes>(&body("read"), "exceeds");
     check_stops::<Scopes>(&body("write"), "exceeds");
     let changes = r#"["join","a"],"#.repeat(names.len());
@@ -110,8 +110,8 @@ fn changes_mean_the_same_as_without_the_guard() {
 }
 
 #[test]
-fn a_null_field_is_an_absent_field() {
+fn a_null_field_that_does_not_apply_is_an_absent_field() {
     let body =
-        r#"{"ops":[{"op":"incr","by":null,"ttl":null,"if_match":null,"if_expires_at_ms":null}]}"#;
-    assert_eq!(from_str::<TxnRequest>(body).unwrap().ops, [BatchOp::new(OpKind::Incr)]);
+        r#"{"ops":[{"op":"get","by":null,"ttl":null,"if_match":null,"if_expires_at_ms":null}]}"#;
+    assert_eq!(from_str::<TxnRequest>(body).unwrap().ops, [BatchOp::new(OpKind::Get)]);
 }

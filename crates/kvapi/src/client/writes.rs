@@ -20,13 +20,13 @@ use super::{
     WriteAnswer,
 };
 use crate::batch::{
-    BATCH_PATH, BatchAnswer, BatchOp, BatchRequest, OpKind, OpResult, VersionField, is_for_now,
+    BATCH_PATH, BatchAnswer, BatchOp, BatchRequest, Bounds, OpKind, OpResult, VersionField,
+    is_for_now,
 };
 use crate::headers::{KV_IDEMPOTENT_REPLAY, Precondition};
-use crate::operation::{Bounds, Operation, OperationsRequest, TransactionRequest};
 use crate::problem::{Outcome, Problem, ProblemCode, Retry};
 use crate::ttl::Ttl;
-use crate::txn::TXN_PATH;
+use crate::txn::{TXN_PATH, TxnRequest};
 
 impl Client {
     /// Writes a key. After [`ClientError::Unknown`], the write may or may not have been applied.
@@ -162,19 +162,7 @@ impl Client {
     /// deadline starts when the call is sent.
     pub async fn batch(&self, request: &BatchRequest) -> Result<BatchAnswer, ClientError> {
         let call = self.operations_call(BATCH_PATH, request, Effect::Write)?;
-        self.pace_batch(&Vec::from_iter(&request.ops), call).await
-    }
-
-    /// Like [`Client::batch`], with operations that can have [bounds](BatchOp::within).
-    pub async fn execute_batch(
-        &self,
-        batch: &OperationsRequest,
-    ) -> Result<BatchAnswer, ClientError> {
-        let call = self.operations_call(BATCH_PATH, batch, Effect::Write)?;
-        self.pace_batch(&Vec::from_iter(batch.ops.iter().map(|op| &op.base)), call).await
-    }
-
-    async fn pace_batch(&self, ops: &[&BatchOp], call: Call) -> Result<BatchAnswer, ClientError> {
+        let ops = &request.ops;
         let paced = self.shared.pacer.start(ops.len(), call.body.len(), self.deadline).await?;
 
         // Boxed to keep the future small.
@@ -185,8 +173,13 @@ impl Client {
         Ok(answer)
     }
 
+    /// Another name for [`Client::batch`].
+    pub async fn execute_batch(&self, request: &BatchRequest) -> Result<BatchAnswer, ClientError> {
+        self.batch(request).await
+    }
+
     /// Repeats a batch until the outcomes of all its operations are known.
-    async fn send_batch(&self, ops: &[&BatchOp], call: Call) -> Result<BatchAnswer, ClientError> {
+    async fn send_batch(&self, ops: &[BatchOp], call: Call) -> Result<BatchAnswer, ClientError> {
         let identity = self.next_identity();
         let started = Instant::now();
         let mut earlier_results: Option<Vec<OpResult>> = None;
@@ -203,7 +196,7 @@ impl Client {
                 }
             };
 
-            for key in ops.iter().filter_map(|op| op.key_bytes()) {
+            for key in ops.iter().filter_map(BatchOp::key_bytes) {
                 self.shared.near.iter().for_each(|near| near.invalidate(&key, Instant::now()));
             }
 
@@ -274,17 +267,12 @@ impl Client {
     /// # Errors
     /// If an operation fails, [`Problem::operation`] has its index, and nothing was written.
     pub async fn txn(&self, ops: Vec<BatchOp>) -> Result<BatchAnswer, ClientError> {
-        self.execute_txn(ops.into_iter().map(Operation::from).collect()).await
-    }
-
-    /// Like [`Client::txn`], with operations that can have [bounds](BatchOp::within).
-    pub async fn execute_txn(&self, ops: Vec<Operation>) -> Result<BatchAnswer, ClientError> {
         if ops.is_empty() {
             return Ok(BatchAnswer::default());
         }
-        let request = TransactionRequest::new(ops);
+        let request = TxnRequest::new(ops);
         let mut call = self.operations_call(TXN_PATH, &request, Effect::Read)?;
-        let writes = || request.ops.iter().map(|op| &op.base).filter(|op| op.op.is_write());
+        let writes = || request.ops.iter().filter(|op| op.op.is_write());
         let identity = writes().next().map(|_| self.next_identity());
         if identity.is_some() {
             call.effect = Effect::IdempotentWrite;
@@ -302,6 +290,11 @@ impl Client {
             keys.for_each(|key| near.invalidate(&key, Instant::now()));
         }
         Ok(BatchAnswer { results: results_of(request.ops.len(), &response?)? })
+    }
+
+    /// Another name for [`Client::txn`].
+    pub async fn execute_txn(&self, ops: Vec<BatchOp>) -> Result<BatchAnswer, ClientError> {
+        self.txn(ops).await
     }
 
     /// Deletes up to 1000 listed keys in one batch, each only if it still has the listed version.
@@ -419,7 +412,7 @@ fn results_of(operations: usize, response: &Response<Bytes>) -> Result<Vec<OpRes
 /// Merges the results of a retried batch. If the last attempt did not execute an operation, an
 /// earlier attempt may still have applied it, and its response may have been lost.
 fn merge_results(
-    ops: &[&BatchOp],
+    ops: &[BatchOp],
     before: Vec<OpResult>,
     now: Vec<OpResult>,
     was_lost: bool,

@@ -6,6 +6,7 @@ use integration_tests::cluster::{Cluster, ClusterOptions};
 #[rustfmt::skip]
 #[path = "../../../fixtures/268dc24/names.rs"]
 #[allow(dead_code)] // Nothing in it is called.
+#[allow(clippy::useless_conversion)] // That manual converts operations with `into`.
 mod names;
 
 #[rustfmt::skip]

@@ -115,7 +115,7 @@ async fn transfer_forever(
         let amount = rand::random_range(1..=BALANCE.cast_signed());
         let withdrawal = BatchOp::incr(from, -amount).within(Bounds::at_least(0));
 
-        match client.execute_txn(vec![BatchOp::incr(to, amount).into(), withdrawal]).await {
+        match client.execute_txn(vec![BatchOp::incr(to, amount), withdrawal]).await {
             Ok(_) => tally.committed.update(|count| count + 1),
             Err(ClientError::Problem(problem))
                 if problem.code == ProblemCode::PreconditionFailed =>

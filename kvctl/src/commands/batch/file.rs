@@ -10,7 +10,6 @@ use kvapi::batch::{
     BATCH_BYTES_MAX, BATCH_OPS_MAX, BatchOp, OpKind, TtlField, VersionField, decode_base64,
 };
 use kvapi::headers::parse_etag;
-use kvapi::operation::Operation;
 use kvapi::{KEY_BYTES_MAX, Ttl};
 use kvinput::json::{self, Envelope, Item, Items};
 use kvinput::text::Text;
@@ -30,7 +29,7 @@ const BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 pub struct Operations {
     pub count: usize,
     pub is_atomic: bool,
-    first: Vec<Operation>,
+    first: Vec<BatchOp>,
     /// The spooled batches, one per line.
     rest: Option<Lines<BufReader<File>>>,
 }
@@ -53,7 +52,7 @@ impl Operations {
                 continue;
             }
             let (op, has_null_ttl) = parse(&item).map_err(failed)?;
-            if has_null_ttl && matches!(op.base.op, OpKind::Put | OpKind::Incr) {
+            if has_null_ttl && matches!(op.op, OpKind::Put | OpKind::Incr) {
                 null_ttl_line.get_or_insert(item.line);
             }
             batches.push(op, item.text.len()).map_err(spool_failure)?;
@@ -78,11 +77,11 @@ impl Operations {
     }
 
     /// Returns the operations for the next request, or an empty list at the end.
-    pub fn next_batch(&mut self) -> Result<Vec<Operation>, Failure> {
+    pub fn next_batch(&mut self) -> Result<Vec<BatchOp>, Failure> {
         let mut ops = std::mem::take(&mut self.first);
         while let Some(rest) = self.rest.as_mut().filter(|_| ops.is_empty() || self.is_atomic) {
             let Some(line) = rest.next() else { break };
-            let batch = line.and_then(|line| Ok(serde_json::from_str::<Vec<Operation>>(&line)?));
+            let batch = line.and_then(|line| Ok(serde_json::from_str::<Vec<BatchOp>>(&line)?));
             ops.extend(batch.map_err(spool_failure)?);
         }
         Ok(ops)
@@ -97,13 +96,13 @@ fn spool_failure(error: io::Error) -> Failure {
 /// Splits operations into batches.
 #[derive(Default)]
 struct Batches {
-    last: Vec<Operation>,
+    last: Vec<BatchOp>,
     bytes: usize,
     spool: Option<BufWriter<File>>,
 }
 
 impl Batches {
-    fn push(&mut self, op: Operation, bytes: usize) -> io::Result<()> {
+    fn push(&mut self, op: BatchOp, bytes: usize) -> io::Result<()> {
         let is_full = self.last.len() == BATCH_OPS_MAX || self.bytes + bytes > BYTES_MAX;
         if is_full && !self.last.is_empty() {
             self.spill()?;
@@ -124,7 +123,7 @@ impl Batches {
     }
 
     #[expect(clippy::type_complexity, reason = "the two fields of `Operations`")]
-    fn finish(mut self) -> io::Result<(Vec<Operation>, Option<Lines<BufReader<File>>>)> {
+    fn finish(mut self) -> io::Result<(Vec<BatchOp>, Option<Lines<BufReader<File>>>)> {
         if self.spool.is_some() {
             self.spill()?;
         }
@@ -138,7 +137,7 @@ impl Batches {
 
 /// Parses an operation as the API does, but also accepts integers that are quoted or have a decimal
 /// point, and non-string values. Also returns whether `ttl` is null.
-fn parse(item: &Item) -> Result<(Operation, bool), Error> {
+fn parse(item: &Item) -> Result<(BatchOp, bool), Error> {
     let invalid =
         |error| Error::at(item.line, format!("invalid operation: {}", json::reason(&error)));
     let mut fields = Map::new();
@@ -158,16 +157,15 @@ fn parse(item: &Item) -> Result<(Operation, bool), Error> {
         return Err(Error::at(item.line, reason));
     }
     let has_null_ttl = fields.get("ttl").is_some_and(Value::is_null);
-    let operation: Operation = serde_json::from_value(Value::Object(fields)).map_err(invalid)?;
+    let operation: BatchOp = serde_json::from_value(Value::Object(fields)).map_err(invalid)?;
     let operation = checked(operation)
         .map_err(|reason| Error::at(item.line, format!("invalid operation: {reason}")))?;
     Ok((operation, has_null_ttl))
 }
 
 /// Validates an operation as a node would, and converts a `ttl` such as `1h` to seconds.
-fn checked(operation: Operation) -> Result<Operation, String> {
-    operation.check()?;
-    let Operation { base: mut op, bounds, .. } = operation;
+fn checked(mut op: BatchOp) -> Result<BatchOp, String> {
+    op.check()?;
     if !op.key_bytes().is_some_and(|key| (1..=KEY_BYTES_MAX).contains(&key.len())) {
         return Err(format!(
             "expected a key of 1 to {KEY_BYTES_MAX} bytes, as text or valid base64"
@@ -183,7 +181,7 @@ fn checked(operation: Operation) -> Result<Operation, String> {
         return Err("`if_match` must be a version number, a quoted ETag, or `*`".to_owned());
     }
     let ttl = match (op.op, op.ttl.take()) {
-        (_, None) => return Ok(op.within(bounds)),
+        (_, None) => return Ok(op),
         (OpKind::Put, Some(TtlField::Text(word))) if word == "keep" => Some(Ttl::Keep),
         (OpKind::Touch, Some(TtlField::Text(word))) if word == "none" => Some(Ttl::Unlimited),
         (_, Some(TtlField::Seconds(seconds))) => Ttl::parse(&seconds.to_string()).ok(),
@@ -193,7 +191,7 @@ fn checked(operation: Operation) -> Result<Operation, String> {
     };
     let ttl =
         ttl.ok_or("`ttl` must be 1ms to ten years, `keep` for a put, or `none` for a touch")?;
-    Ok(BatchOp { ttl: Some(TtlField::Text(ttl.to_string())), ..op }.within(bounds))
+    Ok(BatchOp { ttl: Some(TtlField::Text(ttl.to_string())), ..op })
 }
 
 #[cfg(test)]

@@ -7,8 +7,7 @@ use kvadmin::status::plans::name_of;
 use kvadmin::status::words::sorted;
 use kvadmin::view::View;
 use kvapi::recovery::{
-    PastRecovery, RECOVERY_PATH, RecoveryAnswer, RecoveryPreview, RestartingRecoveryRequest,
-    StuckPartition,
+    PastRecovery, RECOVERY_PATH, RecoveryAnswer, RecoveryPreview, RecoveryRequest, StuckPartition,
 };
 use kvcore::decisions::recovery::Findings;
 
@@ -37,14 +36,14 @@ pub async fn preview(
 #[utoipa::path(
     post,
     path = RECOVERY_PATH,
-    request_body = RestartingRecoveryRequest,
+    request_body = RecoveryRequest,
     responses((status = 200, description = "The recovery has started", body = RecoveryAnswer))
 )]
 pub async fn recover(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
-    Json(RestartingRecoveryRequest { gone, restart_empty }): Json<RestartingRecoveryRequest>,
+    Json(RecoveryRequest { gone, restart_empty }): Json<RecoveryRequest>,
 ) -> Result<Json<RecoveryAnswer>, ApiError> {
     let restart_empty = restart_empty.into_iter().collect();
     let done = recovery::recover(app.admin(), &gone, &restart_empty, deadline).await;

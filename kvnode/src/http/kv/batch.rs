@@ -10,7 +10,6 @@ use axum::extract::State;
 use axum::response::Response;
 use http::{Extensions, HeaderMap};
 use kvapi::batch::{BATCH_PATH, BatchAnswer, BatchRequest, OpResult, is_for_now};
-use kvapi::operation::OperationsRequest;
 use kvapi::txn::TXN_PATH;
 use kvapi::{Outcome, Problem, ProblemCode, Retry};
 use kvcore::partition::{Action, Command, Write};
@@ -55,7 +54,7 @@ pub async fn batch(
     caller: Caller,
     headers: HeaderMap,
     extensions: Extensions,
-    operations: Operations<OperationsRequest>,
+    operations: Operations<BatchRequest>,
 ) -> Result<Response, ApiError> {
     let Operations { request, idempotency_key, stamp, has_ttl_header, mut body, ticket, deadline } =
         operations;

@@ -7,10 +7,12 @@ use axum::extract::{FromRequest, Request};
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::{CONTENT_ENCODING, IF_MATCH, IF_NONE_MATCH};
-use kvapi::batch::{BATCH_BYTES_MAX, BatchOp, OpKind, OpResult, TtlField, VersionField};
+use kvapi::batch::{
+    BATCH_BYTES_MAX, BatchOp, BatchRequest, OpKind, OpResult, TtlField, VersionField,
+};
 use kvapi::headers::CONTENT_TYPE_DEFAULT;
 use kvapi::headers::KV_TTL;
-use kvapi::operation::{Operation, OperationsRequest, TransactionRequest};
+use kvapi::txn::TxnRequest;
 use kvapi::{Outcome, Problem, ProblemCode, Retry};
 use kvcore::Version;
 use kvcore::partition::{
@@ -38,21 +40,21 @@ use crate::runtime::memory::Permit;
 pub trait OperationList: DeserializeOwned + Send + 'static {
     const KIND: Kind;
 
-    fn operations(&self) -> &[Operation];
+    fn operations(&self) -> &[BatchOp];
 }
 
-impl OperationList for OperationsRequest {
+impl OperationList for BatchRequest {
     const KIND: Kind = Kind::Batch;
 
-    fn operations(&self) -> &[Operation] {
+    fn operations(&self) -> &[BatchOp] {
         &self.ops
     }
 }
 
-impl OperationList for TransactionRequest {
+impl OperationList for TxnRequest {
     const KIND: Kind = Kind::Transaction;
 
-    fn operations(&self) -> &[Operation] {
+    fn operations(&self) -> &[BatchOp] {
         &self.ops
     }
 }
@@ -107,7 +109,7 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
         let actual = request.operations().len();
         trace::update(|trace| {
             trace.operations = Some(actual);
-            trace.key = request.operations().first().and_then(|operation| key_of(&operation.base));
+            trace.key = request.operations().first().and_then(key_of);
         });
 
         if actual > expected {
@@ -133,7 +135,7 @@ fn count_operations(json: &[u8]) -> usize {
 pub(super) fn parse_all(
     app: &App,
     caller: &Caller,
-    ops: Vec<Operation>,
+    ops: Vec<BatchOp>,
     idempotency_key: Option<&IdempotencyKey>,
     is_atomic: bool,
 ) -> Result<Vec<Write>, ApiError> {
@@ -184,13 +186,9 @@ pub(super) fn in_operation(index: u32, error: ApiError) -> ApiError {
 }
 
 /// Validates an operation and converts it to a `Write`.
-fn parse(
-    app: &App,
-    operation: Operation,
-    idempotency_key: Option<IdempotencyKey>,
-) -> Result<Write, String> {
-    operation.check()?;
-    let Operation { base: op, bounds, .. } = operation;
+fn parse(app: &App, op: BatchOp, idempotency_key: Option<IdempotencyKey>) -> Result<Write, String> {
+    op.check()?;
+    let bounds = op.bounds();
     let BatchOp { op: kind, key, key_b64, value, value_b64, content_type, ttl, by, .. } = op;
 
     let key = decode_text_or_base64(key, key_b64, "key")?.unwrap_or_default();

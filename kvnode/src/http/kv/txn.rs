@@ -6,7 +6,6 @@ use axum::extract::State;
 use axum::response::Response;
 use http::{Extensions, HeaderMap};
 use kvapi::batch::BatchAnswer;
-use kvapi::operation::TransactionRequest;
 use kvapi::txn::{TXN_PATH, TxnRequest};
 use kvcore::Level;
 use kvcore::partition::Write;
@@ -43,7 +42,7 @@ pub async fn txn(
     caller: Caller,
     headers: HeaderMap,
     extensions: Extensions,
-    operations: Operations<TransactionRequest>,
+    operations: Operations<TxnRequest>,
 ) -> Result<Response, ApiError> {
     let Operations { request, idempotency_key, stamp, has_ttl_header, mut body, ticket, deadline } =
         operations;

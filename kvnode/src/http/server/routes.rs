@@ -35,7 +35,7 @@ use crate::http::admin::{
     recovery, scrub, tokens, ui,
 };
 use crate::http::kv::{batch, keys, lock_queue, multiplex, ring, scan, txn, watch};
-use constraints::{constrain, constrain_bodies, describe_bounds};
+use constraints::{constrain, constrain_bodies};
 
 /// The paths that end in a key, each paired with its base64url variant.
 const KEY_PATHS: [(&str, &str); 2] =
@@ -190,7 +190,6 @@ fn finish_description(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
             describe_headers(path, method, operation);
         }
     }
-    describe_bounds(&mut api);
     correct_types(&mut api);
     constrain_bodies(&mut api);
     widen_large_integers(&mut api);

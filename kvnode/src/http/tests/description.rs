@@ -1,6 +1,6 @@
 //! Tests that the OpenAPI description allows the same requests as the server.
 
-use kvapi::operation::Operation;
+use kvapi::batch::BatchOp;
 use serde_json::{Value, json};
 
 use super::TestServer;
@@ -61,7 +61,7 @@ async fn every_combination_of_an_operations_fields_is_described() {
             complete["if_expires_at_ms"] = Value::Null;
 
             for op in [op, with_nulls, complete] {
-                let parsed = serde_json::from_value::<Operation>(op.clone());
+                let parsed = serde_json::from_value::<BatchOp>(op.clone());
                 let is_valid = parsed.is_ok_and(|parsed| parsed.check().is_ok());
                 assert_eq!(allows(&api, &schemas["BatchOp"], &op), is_valid, "{op}");
             }

@@ -93,7 +93,7 @@ async fn by_reading(txn: Transaction, accounts: &[Vec<u8>; 2]) -> Result<()> {
 async fn by_bounds(client: &Client, [from, to]: &[Vec<u8>; 2]) -> Result<()> {
     let withdrawal = BatchOp::incr(from, -1).within(Bounds::at_least(0));
 
-    match client.execute_txn(vec![withdrawal, BatchOp::incr(to, 1).into()]).await {
+    match client.txn(vec![withdrawal, BatchOp::incr(to, 1)]).await {
         Err(ClientError::Problem(problem)) if problem.code == ProblemCode::PreconditionFailed => {
             Ok(())
         }

@@ -16,19 +16,6 @@ pub(super) fn constrain(schema: &mut Value, json_type: &str, constraint: Value) 
     (schema["if"], schema["then"]) = (json!({"type": json_type}), constraint);
 }
 
-/// Adds the fields of [`kvapi::operation::Operation`]. The schema keeps the name of the type without
-/// them, because generated clients have that name.
-pub(super) fn describe_bounds(api: &mut Value) {
-    let properties = &mut api["components"]["schemas"]["BatchOp"]["properties"];
-
-    for (name, comparative) in [("min", "lower"), ("max", "higher")] {
-        let mut schema = properties["by"].clone();
-        schema["description"] =
-            json!(format!("For `incr`: fail with 412 if the result would be {comparative}."));
-        properties[name] = schema;
-    }
-}
-
 /// Adds the rules that handlers check after they have parsed a JSON body.
 pub(super) fn constrain_bodies(api: &mut Value) {
     let schemas = &mut api["components"]["schemas"];

@@ -1,148 +1,14 @@
-//! The operations of batches and transactions, with the fields that [`BatchOp`] cannot take without
-//! breaking programs.
+//! Parses a [`BatchOp`], and tells an omitted field from `null`.
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer};
 
-use crate::batch::{BatchOp, BatchRequest, OpKind, TtlField, VersionField, deserialize_ops};
+use super::{BatchOp, OpKind, TtlField, VersionField};
 use crate::bounded::not_text;
 
-/// The inclusive range that the result of an increment must be in. Needs feature level 18, unless it is
-/// the default, which allows any result.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct Bounds {
-    /// The lowest allowed result.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub min: Option<i64>,
-    /// The highest allowed result.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max: Option<i64>,
-}
-
-impl Bounds {
-    /// Creates bounds. `None` leaves a side open.
-    #[must_use]
-    pub fn new(min: Option<i64>, max: Option<i64>) -> Self {
-        Self { min, max }
-    }
-
-    /// Creates bounds with only a minimum.
-    #[must_use]
-    pub fn at_least(min: i64) -> Self {
-        Self::new(Some(min), None)
-    }
-
-    /// Creates bounds with only a maximum.
-    #[must_use]
-    pub fn at_most(max: i64) -> Self {
-        Self::new(None, Some(max))
-    }
-
-    /// Checks that the bounds are open for any operation but an increment, and allow some result.
-    ///
-    /// # Errors
-    /// A message that describes the violated rule.
-    pub fn check(self, is_increment: bool) -> Result<(), String> {
-        match (self.min, self.max) {
-            (Some(_), _) if !is_increment => Err("`min` does not apply to this `op`".to_owned()),
-            (_, Some(_)) if !is_increment => Err("`max` does not apply to this `op`".to_owned()),
-            (Some(min), Some(max)) if min > max => {
-                Err(format!("`min` is {min}, which is greater than the `max` of {max}"))
-            }
-            _ => Ok(()),
-        }
-    }
-}
-
-/// One operation of a batch or a transaction. Create it from a [`BatchOp`], with `into` or
-/// [`BatchOp::within`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(try_from = "Fields")]
-#[non_exhaustive]
-pub struct Operation {
-    /// The operation's type, key, value and conditions.
-    #[serde(flatten)]
-    pub base: BatchOp,
-    /// For `incr`: the allowed results.
-    #[serde(flatten)]
-    pub bounds: Bounds,
-}
-
-impl Operation {
-    /// Like [`BatchOp::check`], and also checks the bounds.
-    ///
-    /// # Errors
-    /// A message that describes the first violated rule.
-    pub fn check(&self) -> Result<(), String> {
-        self.base.check()?;
-        self.bounds.check(self.base.op == OpKind::Incr)
-    }
-}
-
-impl BatchOp {
-    /// Makes an `incr` fail like a false condition if its result would be out of bounds.
-    #[must_use]
-    pub fn within(self, bounds: Bounds) -> Operation {
-        Operation { base: self, bounds }
-    }
-}
-
-impl From<BatchOp> for Operation {
-    fn from(base: BatchOp) -> Self {
-        base.within(Bounds::default())
-    }
-}
-
-/// Like [`BatchRequest`], with [`Operation`]s.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct OperationsRequest {
-    /// Up to 1000 operations.
-    #[serde(deserialize_with = "deserialize_ops")]
-    pub ops: Vec<Operation>,
-    /// As in [`BatchRequest::atomic`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[serde(deserialize_with = "not_text")]
-    pub atomic: bool,
-}
-
-impl OperationsRequest {
-    /// Creates a batch.
-    #[must_use]
-    pub fn new(ops: Vec<Operation>, atomic: bool) -> Self {
-        Self { ops, atomic }
-    }
-}
-
-impl From<BatchRequest> for OperationsRequest {
-    fn from(BatchRequest { ops, atomic }: BatchRequest) -> Self {
-        Self::new(ops.into_iter().map(Operation::from).collect(), atomic)
-    }
-}
-
-/// Like [`TxnRequest`](crate::txn::TxnRequest), with [`Operation`]s.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct TransactionRequest {
-    /// Up to 1000 operations.
-    #[serde(deserialize_with = "deserialize_ops")]
-    pub ops: Vec<Operation>,
-}
-
-impl TransactionRequest {
-    /// Creates a transaction.
-    #[must_use]
-    pub fn new(ops: Vec<Operation>) -> Self {
-        Self { ops }
-    }
-}
-
-/// An [`Operation`] as it is parsed. Serde cannot reject unknown fields in a flattened struct.
+/// A [`BatchOp`] as it is parsed.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an operation")]
-struct Fields {
+pub(super) struct Fields {
     op: OpKind,
     #[serde(default, deserialize_with = "present")]
     key: Nullable<String>,
@@ -247,13 +113,13 @@ impl Fields {
     }
 }
 
-impl TryFrom<Fields> for Operation {
+impl TryFrom<Fields> for BatchOp {
     type Error = String;
 
     fn try_from(fields: Fields) -> Result<Self, String> {
         fields.check_nulls()?;
 
-        let base = BatchOp {
+        Ok(Self {
             op: fields.op,
             key: fields.key.flatten(),
             key_b64: fields.key_b64.flatten(),
@@ -265,8 +131,9 @@ impl TryFrom<Fields> for Operation {
             if_match: fields.if_match.flatten(),
             if_none_match: fields.if_none_match.flatten(),
             if_expires_at_ms: fields.if_expires_at_ms.flatten(),
-        };
-        Ok(base.within(Bounds::new(fields.min.flatten(), fields.max.flatten())))
+            min: fields.min.flatten(),
+            max: fields.max.flatten(),
+        })
     }
 }
 
@@ -275,20 +142,20 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::Bounds;
 
     #[test]
-    fn bounds_are_fields_of_the_operation_and_older_parsers_reject_them() {
+    fn bounds_are_fields_of_the_operation() {
         let operation = BatchOp::incr("k", -5).within(Bounds::at_least(0));
         let document = json!({"op": "incr", "key_b64": "aw", "by": -5, "min": 0});
 
         assert_eq!(json!(operation), document);
-        assert_eq!(serde_json::from_value::<Operation>(document.clone()).unwrap(), operation);
-        assert!(serde_json::from_value::<BatchOp>(document).is_err());
+        assert_eq!(serde_json::from_value::<BatchOp>(document).unwrap(), operation);
     }
 
     #[test]
     fn a_misspelled_misplaced_or_empty_bound_is_an_error() {
-        let error = |document| match serde_json::from_value::<Operation>(document) {
+        let error = |document| match serde_json::from_value::<BatchOp>(document) {
             Ok(operation) => operation.check().unwrap_err(),
             Err(error) => error.to_string(),
         };
@@ -315,7 +182,7 @@ mod tests {
             (json!({"op": "incr", "key": "k", "by": -5, "min": null}), "min"),
             (json!({"op": "incr", "key": "k", "max": null}), "max"),
         ] {
-            let error = serde_json::from_value::<Operation>(document).unwrap_err().to_string();
+            let error = serde_json::from_value::<BatchOp>(document).unwrap_err().to_string();
             assert!(error.starts_with(&format!("`{name}` is null")), "{error}");
         }
 
@@ -330,7 +197,7 @@ mod tests {
                 "if_match": null, "if_none_match": null, "if_expires_at_ms": null,
             }),
         ] {
-            serde_json::from_value::<Operation>(document).unwrap().check().unwrap();
+            serde_json::from_value::<BatchOp>(document).unwrap().check().unwrap();
         }
     }
 }
