@@ -12,7 +12,7 @@
 
 use kvapi::claim::Claim;
 use kvapi::closure::ClosureState;
-use kvapi::{Client, ClientError, GetOptions, Precondition, ProblemCode, ScanOptions, words};
+use kvapi::{Client, ClientError, GetOptions, Precondition, ProblemCode, Scan, words};
 
 use crate::{Error, Observer};
 
@@ -44,8 +44,8 @@ impl<'a> Filling<'a> {
 
     /// Returns the error to report if the cluster has any key but the job's marker.
     pub async fn find_other_key(&self, hint: &str) -> Result<Option<Error>, Error> {
-        let options = ScanOptions { keys_only: true, page_keys: 2, ..ScanOptions::default() };
-        let (keys, _) = self.client.scan_page(&options).await?;
+        let mut scan = Scan::default().keys_only(true).page_keys(2);
+        let keys = self.client.next_page(&mut scan).await?.unwrap_or_default();
         let Some(found) = keys.iter().find(|found| found.key != self.marker_key) else {
             return Ok(None);
         };

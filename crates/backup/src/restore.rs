@@ -19,7 +19,7 @@ use backup_format::{Content, ContentDigest, Item};
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream::FuturesUnordered};
 use kvapi::claim::{Claim, RESTORE_KEY as MARKER};
-use kvapi::{Client, Precondition};
+use kvapi::{Client, IdempotencyKey, Precondition};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::access::Installer;
@@ -196,7 +196,8 @@ async fn restore_part(
     let Expected { records_lost, records_expired, .. } = progress.expected;
     let access = installer.install(&loader.client).await?;
 
-    let deleted = loader.client.delete_once(MARKER.as_bytes(), Precondition::None).await;
+    let client = loader.client.with_idempotency_key(IdempotencyKey::for_one_call());
+    let deleted = client.delete(MARKER.as_bytes(), Precondition::None).await;
     deleted.map_err(|cause| hints::cleanup_error(cause, records_lost))?;
     let _ = backup.target.delete_all(pins).await;
     Ok(Restored::Backup { content, records_lost, records_expired, is_resumed, access })

@@ -271,10 +271,7 @@ impl Source {
         address: &Arc<str>,
         params: &ContentsParams,
     ) -> Result<Contents, ClientError> {
-        let opened = self
-            .client
-            .contents_with_prefix(address, params, self.read_at.cut(), &self.prefix)
-            .await;
+        let opened = self.client.contents(address, params, self.read_at.cut(), &self.prefix).await;
         if let Err(ClientError::Unreachable { .. }) = opened {
             self.unreachable().insert(Arc::clone(address), Instant::now());
         }

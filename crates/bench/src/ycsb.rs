@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::Result;
 use bytes::Bytes;
-use kvapi::ScanOptions;
+use kvapi::Scan;
 use loadgen::{Client, Completion, Kind, Operation, Plan};
 
 use crate::etcd;
@@ -82,10 +82,8 @@ impl Scanner {
     async fn scan(&mut self, start: Bytes, keys: u64) -> Result<()> {
         match self {
             Self::Ringkv(client) => {
-                let page_keys = keys.try_into()?;
-                let options =
-                    ScanOptions { after: Some(start), page_keys, ..ScanOptions::default() };
-                client.scan_page(&options).await?;
+                let mut scan = Scan::default().after(start).page_keys(keys.try_into()?);
+                client.next_page(&mut scan).await?;
                 Ok(())
             }
             Self::Etcd(connection) => connection.scan(&start, keys).await,

@@ -120,7 +120,7 @@ async fn a_key_that_is_written_after_the_listing_is_kept() -> anyhow::Result<()>
     let cluster = Cluster::start(one_node(&[])).await?;
     let client = cluster.client();
     fill(&cluster, "a/", 2).await?;
-    let (listed, _) = client.scan_page(&ScanOptions::default()).await?;
+    let listed = client.next_page(&mut ScanOptions::default().into()).await?.unwrap_or_default();
     let changed = client.put(b"a/1", "new".into(), &PutOptions::default()).await?.version;
     for want in [[(204, None), (412, changed)], [(412, None), (412, changed)]] {
         let results = client.delete_listed(&listed).await?;

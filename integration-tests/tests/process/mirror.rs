@@ -191,7 +191,8 @@ async fn a_cluster_under_load_is_cut_over_to_another_partition_count_without_los
     let copied = ScanOptions { prefix: "still/".into(), ..ScanOptions::default() };
     let mut killed = spawn_mirror(&from, &to)?;
     wait_for("a first key", COPY_DEADLINE, async || {
-        let (found, _) = other.scan_page(&copied).await.map_err(|error| error.to_string())?;
+        let page = other.next_page(&mut copied.clone().into()).await;
+        let found = page.map_err(|error| error.to_string())?.unwrap_or_default();
         if found.is_empty() { Err("no key yet".to_owned()) } else { Ok(()) }
     })
     .await?;

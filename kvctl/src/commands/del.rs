@@ -11,7 +11,10 @@ use futures_util::TryStreamExt;
 use kvapi::batch::is_for_now;
 use kvapi::claim::is_marker;
 use kvapi::scan::ScanOrder;
-use kvapi::{Client, ClientError, ListedKey, Precondition, Problem, ProblemCode, ScanOptions};
+use kvapi::{
+    Client, ClientError, IdempotencyKey, ListedKey, Precondition, Problem, ProblemCode, Scan,
+    ScanOptions,
+};
 use retry::Backoff;
 use serde_json::json;
 
@@ -69,7 +72,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
     let key = key_of(args.key.unwrap_or_default(), args.key_base64)?;
     let precondition = args.if_version.unwrap_or_default();
-    let response = globals.client().delete_once(&key, precondition).await.map_err(explain)?;
+    let client = globals.client().with_idempotency_key(IdempotencyKey::for_one_call());
+    let response = client.delete(&key, precondition).await.map_err(explain)?;
     match globals.output {
         Format::Table => Ok(()),
         Format::Json => output::json(&json!({
@@ -149,14 +153,15 @@ async fn confirm(
     if is_confirmed {
         return Ok(true);
     }
-    let (mut first, next) = client.scan_page(options).await?;
+    let mut scan = Scan::from(options.clone());
+    let mut first = client.next_page(&mut scan).await?.unwrap_or_default();
     first.retain(|found| !is_marker(&found.key));
-    let more = if next.is_some() { "at least " } else { "" };
+    let more = if scan.is_finished() { "" } else { "at least " };
     let keys = format!("{more}{}", output::count(first.len() as u64, "key"));
     let prompt = if options.prefix.is_empty() {
         let cluster = globals.endpoints.first().map(ToString::to_string).unwrap_or_default();
         format!("This deletes ALL keys in the cluster at {cluster} ({keys}) and cannot be undone.")
-    } else if first.is_empty() && next.is_none() {
+    } else if first.is_empty() && scan.is_finished() {
         return Ok(false);
     } else {
         format!("This deletes {keys} with the prefix `{}`.", printable(&options.prefix))

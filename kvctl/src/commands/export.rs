@@ -12,7 +12,7 @@ use backup_format::{Content, Item};
 use bytes::Bytes;
 use kvapi::batch::decode_base64;
 use kvapi::scan::ScanOrder;
-use kvapi::{Client, ErrorKind, ListedKey, ScanOptions, paths};
+use kvapi::{Client, ErrorKind, ListedKey, Scan, ScanOptions, paths};
 use placement::key_tag;
 use serde::{Deserialize, Serialize};
 
@@ -181,7 +181,11 @@ async fn read_single_page(
     if key_tag(prefix).is_none() || sink.resumed_after().is_some() {
         return Ok(false);
     }
-    let (keys, None) = client.scan_page(&scan_options(prefix)).await? else { return Ok(false) };
+    let mut scan = Scan::from(scan_options(prefix));
+    let keys = client.next_page(&mut scan).await?.unwrap_or_default();
+    if !scan.is_finished() {
+        return Ok(false);
+    }
 
     sink.set_cut(None)?;
     for found in keys {

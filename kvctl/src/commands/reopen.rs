@@ -4,7 +4,7 @@ use kvadmin::status::phrases::read_only_period;
 use kvapi::claim::{MIRROR_KEY, RESTORE_KEY};
 use kvapi::closure::{ClosureState, ClosureStatus};
 use kvapi::upkeep::{READ_ONLY_PATH, ReadOnlyAnswer, ReadOnlyRequest};
-use kvapi::{Client, GetOptions, Precondition};
+use kvapi::{Client, GetOptions, IdempotencyKey, Precondition};
 
 use crate::exit::Failure;
 use crate::globals::Globals;
@@ -28,7 +28,8 @@ pub async fn run(globals: &Globals, Args { yes }: Args) -> Result<(), Failure> {
 
     // A restore or a mirror that still runs can write only as long as its marker exists.
     for key in markers {
-        client.delete_once(key.as_bytes(), Precondition::None).await?;
+        let idempotent = client.with_idempotency_key(IdempotencyKey::for_one_call());
+        idempotent.delete(key.as_bytes(), Precondition::None).await?;
     }
     if is_retired {
         let writable = ReadOnlyRequest { on: false, for_ms: None };

@@ -33,42 +33,16 @@ pub struct Contents {
 }
 
 impl Client {
-    /// Requests a whole partition from the node at this address. If transactions have written to
-    /// the partition, the node raises the alarm `backup-without-cut`: use [`Client::contents_at`]
-    /// instead.
+    /// Requests a whole partition from the node at this address, as of the [cut](crate::cuts) with
+    /// this ID. `None` reads the current state, and accepts that it may have a part of a transaction.
     ///
-    /// # Errors
-    /// Fails if the node rejects the request or is unreachable.
-    pub async fn contents(
-        &self,
-        address: &str,
-        params: &ContentsParams,
-    ) -> Result<Contents, ClientError> {
-        self.request_contents(address, params, HeaderMap::new()).await
-    }
-
-    /// Requests a whole partition as of the [cut](crate::cuts) with this ID. `None` reads the
-    /// current state, and accepts that it may have a part of a transaction.
+    /// The node may omit the keys that lack `prefix`. A node before 0.7.0 returns all keys.
     ///
     /// # Errors
     /// Fails if the node rejects the request or is unreachable. The error is `not-found` if the
     /// node's replica does not have the cut, and [`ClientError::Unexpected`] if the response does
     /// not confirm the cut.
-    pub async fn contents_at(
-        &self,
-        address: &str,
-        params: &ContentsParams,
-        cut: Option<&str>,
-    ) -> Result<Contents, ClientError> {
-        self.contents_with_prefix(address, params, cut, b"").await
-    }
-
-    /// Like [`Client::contents_at`], but lets the node omit the keys that lack a prefix. A node before
-    /// 0.7.0 returns all keys.
-    ///
-    /// # Errors
-    /// As for [`Client::contents_at`].
-    pub async fn contents_with_prefix(
+    pub async fn contents(
         &self,
         address: &str,
         params: &ContentsParams,
@@ -85,7 +59,7 @@ impl Client {
         }
 
         let contents = self.request_contents(address, params, headers).await?;
-        // An older node ignores the header, and a proxy may drop it.
+        // A proxy may drop the header.
         if cut.is_some() && contents.cut() != cut {
             let reason = format!("the response does not confirm cut {text} in `KV-Cut`");
             return Err(ClientError::Unexpected { node: address.to_owned(), reason });

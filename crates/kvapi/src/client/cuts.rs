@@ -1,4 +1,4 @@
-//! Taking, renewing and releasing [cuts](crate::cuts). [`Client::contents_at`] reads them.
+//! Taking, renewing and releasing [cuts](crate::cuts). [`Client::contents`] reads them.
 
 use serde::de::IgnoredAny;
 

@@ -67,7 +67,8 @@ impl IdempotencyKey {
 
     /// Creates a unique key for the retries of one call. It starts with the time, so that nodes store and
     /// remove their records in order, and rarely read the disk for them.
-    pub(crate) fn for_one_call() -> Self {
+    #[must_use]
+    pub fn for_one_call() -> Self {
         let text = format!(
             "{:08x}{:08x}{:016x}",
             crate::moment::now_ms() as u32,

@@ -102,9 +102,14 @@ impl Scan {
         self
     }
 
-    /// Returns the path and query of the next page. Parameters with default values are omitted, so
-    /// that older nodes accept every scan that they support.
-    pub(super) fn path(&self) -> String {
+    /// Returns whether [`Client::next_page`] has returned the last page.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.is_finished || self.limit == Some(0)
+    }
+
+    /// Returns the path and query of the next page.
+    fn path(&self) -> String {
         let ScanOptions { prefix, after, keys_only, order, page_keys } = &self.options;
         let keys = self.limit.unwrap_or(u64::MAX).min(u64::from(*page_keys));
         let mut path = format!("{SCAN_PATH}?limit={keys}");
@@ -151,7 +156,7 @@ impl Client {
     /// Fetches one page and moves `scan` past it. Returns `None` after the last page. After an
     /// error, `scan` is unchanged, so you can retry.
     pub async fn next_page(&self, scan: &mut Scan) -> Result<Option<Vec<ListedKey>>, ClientError> {
-        if scan.is_finished || scan.limit == Some(0) {
+        if scan.is_finished() {
             return Ok(None);
         }
         let (keys, next) = self.fetch_page(&scan.path()).await.map_err(explain_older_node)?;

@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 use futures_util::stream::Stream;
-use placement::PartitionId;
 
-use super::{Client, ClientError, Scan};
+use super::{Client, ClientError};
 use crate::batch::decode_base64;
 use crate::scan::{PAGE_KEYS_MAX, ScanItem, ScanOrder, ScanPage};
 
@@ -61,21 +60,6 @@ impl Client {
         options: ScanOptions,
     ) -> impl Stream<Item = Result<ListedKey, ClientError>> + Send + '_ {
         self.scan_range(options.into())
-    }
-
-    /// Lists one page, and returns the key after which the next page starts.
-    pub async fn scan_page(&self, options: &ScanOptions) -> Result<Page, ClientError> {
-        self.scan_page_without(options, &[]).await
-    }
-
-    /// Like [`Client::scan_page`], but omits the keys of these partitions. Use it to list the rest
-    /// while they are unavailable.
-    pub async fn scan_page_without(
-        &self,
-        options: &ScanOptions,
-        skipped: &[PartitionId],
-    ) -> Result<Page, ClientError> {
-        self.fetch_page(&Scan::from(options.clone()).skip_partitions(skipped).path()).await
     }
 
     pub(super) async fn fetch_page(&self, path: &str) -> Result<Page, ClientError> {

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
@@ -20,7 +20,7 @@ use super::operations::uri;
 use super::pool::Sender;
 use super::scan::bytes_of;
 use super::watch_status::{StreamClock, WatchStatus};
-use super::{Client, ClientError, ListedKey, ScanOptions};
+use super::{Client, ClientError, ListedKey, Scan};
 use crate::history::ClusterPin;
 use crate::paths::encode_key64;
 use crate::problem::{Problem, ProblemCode, Retry};
@@ -157,7 +157,7 @@ struct Watcher {
     backoff: Backoff,
     avoided: Vec<Arc<str>>,
     /// The remainder of the listing that follows a restart.
-    listing: Option<ScanOptions>,
+    listing: Option<Scan>,
     listed: std::vec::IntoIter<ListedKey>,
 }
 
@@ -179,16 +179,7 @@ impl Client {
         &self,
         options: WatchOptions,
     ) -> impl Stream<Item = Result<Watched, ClientError>> + Send + use<> {
-        self.watch_with_anchors(options).map_ok(|(watched, _)| watched)
-    }
-
-    /// Like [`Client::watch`], but pairs each item with the last [anchor](KeyChange::anchor) since
-    /// the last token.
-    pub fn watch_with_anchors(
-        &self,
-        options: WatchOptions,
-    ) -> impl Stream<Item = Result<(Watched, Option<Arc<str>>), ClientError>> + Send + use<> {
-        Watcher::new(self, options).into_stream()
+        self.watch_with_status(options)
     }
 
     /// Like [`Client::watch`], with a [status](Watch::status). A watch waits silently through any
@@ -239,9 +230,7 @@ impl Watcher {
         }
     }
 
-    fn into_stream(
-        self,
-    ) -> impl Stream<Item = Result<(Watched, Option<Arc<str>>), ClientError>> + Send + use<> {
+    fn into_stream(self) -> impl Stream<Item = Result<Anchored, ClientError>> + Send + use<> {
         stream::unfold(Some(self), async |watcher| {
             let mut watcher = watcher?;
             match watcher.next().await {
@@ -276,16 +265,13 @@ impl Watcher {
                 return Ok(Watched::Listed(listed));
             }
 
-            if let Some(listing) = &self.listing {
-                match self.client.scan_page(listing).await {
-                    Ok((keys, next)) => {
+            if let Some(listing) = &mut self.listing {
+                match self.client.next_page(listing).await {
+                    Ok(Some(keys)) => {
                         self.status.note_listing();
                         self.listed = keys.into_iter();
-                        let listing = self.listing.take();
-                        self.listing = next
-                            .zip(listing)
-                            .map(|(after, listing)| ScanOptions { after: Some(after), ..listing });
                     }
+                    Ok(None) => self.listing = None,
                     Err(ClientError::Problem(problem)) if problem.code == ProblemCode::Conflict => {
                         return Err(ClientError::Problem(problem));
                     }
@@ -333,11 +319,8 @@ impl Watcher {
         self.last_versions.clear();
         self.anchor = None;
         self.options.from = Some(token);
-        self.listing = Some(ScanOptions {
-            prefix: self.options.prefix.clone(),
-            keys_only: !self.options.values,
-            ..ScanOptions::default()
-        });
+        let prefix = self.options.prefix.clone();
+        self.listing = Some(Scan::prefix(prefix).keys_only(!self.options.values));
     }
 
     async fn wait(&mut self) {

@@ -53,28 +53,9 @@ impl Client {
         key: &[u8],
         precondition: Precondition,
     ) -> Result<WriteAnswer, ClientError> {
-        self.send_delete(key, precondition, precondition != Precondition::None).await
-    }
-
-    /// Like [`Client::delete`], but always sends an idempotency key, so that the client can retry the
-    /// delete until its outcome is known.
-    pub async fn delete_once(
-        &self,
-        key: &[u8],
-        precondition: Precondition,
-    ) -> Result<WriteAnswer, ClientError> {
-        self.send_delete(key, precondition, true).await
-    }
-
-    async fn send_delete(
-        &self,
-        key: &[u8],
-        precondition: Precondition,
-        is_idempotent: bool,
-    ) -> Result<WriteAnswer, ClientError> {
         let mut call = key_call(Method::DELETE, key, Effect::Write)?;
         call.headers.extend(precondition.to_header());
-        let response = self.write(key, call, is_idempotent).await?;
+        let response = self.write(key, call, precondition != Precondition::None).await?;
         Ok(to_write_answer(&response))
     }
 

@@ -79,11 +79,8 @@ async fn a_restore_writes_in_key_order_and_needs_no_temporary_space() -> anyhow:
             .env("TMPDIR", temp_dir)
             .exits(0, "records 400")
             .await?;
-        let (keys, _) = other
-            .cluster
-            .client()
-            .scan_page(&kvapi::ScanOptions { keys_only: true, ..Default::default() })
-            .await?;
+        let mut scan = kvapi::Scan::default().keys_only(true);
+        let keys = other.cluster.client().next_page(&mut scan).await?.unwrap_or_default();
         let inversions = keys.windows(2).filter(|it| it[0].version > it[1].version).count();
         ensure!((inversions < 20) == is_sorted, "{inversions} inversions with {flags}");
     }

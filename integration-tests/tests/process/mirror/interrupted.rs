@@ -92,8 +92,9 @@ impl Clusters {
 
     /// Returns the source's partitions for which the destination has the key with this name.
     async fn partitions_with(&self, name: &str) -> anyhow::Result<BTreeSet<usize>> {
-        let options = kvapi::ScanOptions { keys_only: true, ..Default::default() };
-        let (keys, _) = self.to.client().bypassing_closure().scan_page(&options).await?;
+        let mut scan = kvapi::Scan::default().keys_only(true);
+        let client = self.to.client().bypassing_closure();
+        let keys = client.next_page(&mut scan).await?.unwrap_or_default();
         Ok(keys.iter().filter(|it| is_named(it, name)).map(|it| partition_of(&it.key)).collect())
     }
 

@@ -316,7 +316,7 @@ async fn start_at(cluster: &mut Cluster, clock: &Clock, unix_ms: u64) -> anyhow:
     }
     cluster.wait_ready().await?;
     // A node is ready before every partition has a leader again.
-    cluster.client().scan_page(&ScanOptions::default()).await?;
+    cluster.client().next_page(&mut ScanOptions::default().into()).await?;
     Ok(())
 }
 

@@ -26,7 +26,7 @@ fn params(partition: u32, digest: bool) -> ContentsParams {
 
 async fn read(server: &TestServer, digest: bool) -> Bytes {
     let (client, address) = client(server);
-    let mut contents = client.contents(&address, &params(3, digest)).await.unwrap();
+    let mut contents = client.contents(&address, &params(3, digest), None, b"").await.unwrap();
     assert_eq!((contents.head.index, &contents.head.node[..]), (7, "n1"));
     let mut bytes = BytesMut::new();
     while let Some(piece) = contents.next().await.unwrap() {
@@ -71,7 +71,7 @@ async fn truncated_or_corrupt_contents_are_not_restored() {
         let error = client.restore(0, wrong).await.unwrap_err();
         assert_eq!(error.problem().unwrap().code, ProblemCode::MalformedRequest);
     }
-    let error = client.contents(&address, &params(4096, false)).await.unwrap_err();
+    let error = client.contents(&address, &params(4096, false), None, b"").await.unwrap_err();
     assert_eq!(error.problem().unwrap().code, ProblemCode::NoSuchPartition);
 }
 

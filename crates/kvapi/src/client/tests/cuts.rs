@@ -32,7 +32,7 @@ async fn read(
         bytes_per_second: None,
     };
     let client = Client::new(&[node.address.parse().unwrap()], options());
-    let contents = client.contents_at(&node.address, &params, cut).await;
+    let contents = client.contents(&node.address, &params, cut, b"").await;
     let requests = node.requests();
     (requests[0].headers[KV_CUT].to_str().unwrap().to_owned(), contents)
 }
