@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvapi::seeds::SeedState;
-use kvapi::{Client, ClientError, ClientOptions, Endpoint, NodeInfo, Problem, ProblemCode};
+use kvapi::{Client, ClientError, ClientOptions, Endpoint, NodeInfo, Problem};
 
 use crate::globals::Globals;
 
@@ -46,22 +46,8 @@ pub async fn seed_problems(globals: &Globals) -> Vec<(Problem, SeedState)> {
 
     let problems = probes.into_iter().flatten().filter_map(|response| {
         let problem: Problem = serde_json::from_slice(response.body()).ok()?;
-        let seeds = SeedState::of(response.headers()).or_else(|| seeds_of_older_node(&problem))?;
+        let seeds = SeedState::of(response.headers())?;
         Some((problem, seeds))
     });
     problems.collect()
-}
-
-/// Nodes up to 0.4.0 describe their seeds only in words.
-fn seeds_of_older_node(problem: &Problem) -> Option<SeedState> {
-    if problem.code != ProblemCode::ClusterNotInitialised || problem.hint.as_ref()? == "kvctl init"
-    {
-        None
-    } else if problem.detail.contains("peer port") {
-        Some(SeedState::Incompatible)
-    } else if problem.detail.contains("of its seeds") {
-        Some(SeedState::Absent)
-    } else {
-        Some(SeedState::InCluster)
-    }
 }

@@ -159,7 +159,7 @@ async def fake_node(stream_response: bytes, seen: list[bytes]) -> AsyncIterator[
 @pytest.mark.parametrize(
     "response",
     [b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n", b""],
-    ids=["older node", "proxy that buffers"],
+    ids=["rejected upgrade", "proxy that buffers"],
 )
 def test_calls_fall_back_to_single_requests(response: bytes) -> None:
     async def run() -> None:

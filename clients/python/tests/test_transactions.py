@@ -234,14 +234,6 @@ def test_an_unknown_outcome_ends_the_loop() -> None:
     assert len({it.request.headers["Idempotency-Key"] for it in network.sent[1:]}) == 1
 
 
-def test_a_node_without_transactions_is_named_as_too_old() -> None:
-    problem = {"status": 404, "code": "no-such-route", "detail": "unknown API path"}
-    body = json.dumps(problem | {"outcome": "not_applied", "retry": "no"}).encode()
-    network = Network([Answer(404, EPOCH, body)])
-    with pytest.raises(RefusedError, match="too old for transactions"):
-        network.run(txn(network.nodes(), [Put("a", "1")], 5.0, Idempotency()))
-
-
 def test_a_function_with_too_many_keys_or_without_async_gets_a_clear_error(
     client: Client, cluster: Cluster
 ) -> None:

@@ -128,7 +128,7 @@ def test_the_age_counts_from_the_confirmation_and_not_from_the_arrival() -> None
     assert (round(watch.age, 1), watch.behind) == (59.4, (3,))
 
 
-def test_the_age_grows_through_an_outage_and_has_no_bound_with_older_nodes() -> None:
+def test_the_age_grows_through_an_outage_and_has_no_bound_without_a_confirmation() -> None:
     seen = []
 
     def refuse(_request: object) -> Any:

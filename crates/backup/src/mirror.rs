@@ -74,7 +74,7 @@ impl Side {
         &self.source.client
     }
 
-    /// Returns the cluster's recovery count, or `None` if its nodes are too old to report it.
+    /// Returns the cluster's recovery count, as it was pinned.
     fn recoveries(&self) -> Option<u64> {
         self.client().pinned()?.recoveries
     }

@@ -343,7 +343,7 @@ impl Client {
     ///
     /// With multiplexing, concurrent single-key calls to a node share one connection. Each
     /// call keeps its own result, deadline and retries. The client falls back to one request per
-    /// call for large values, older nodes and proxies that do not forward `Upgrade`.
+    /// call for large values, and for proxies that do not forward `Upgrade`.
     #[must_use]
     pub fn with_multiplexing(&self, is_enabled: bool) -> Self {
         Self { multiplexes: is_enabled, ..self.clone() }

@@ -4,12 +4,9 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use chrono::{DateTime, Datelike, Timelike};
 use http::HeaderMap;
-use http::header::DATE;
 
 use crate::headers::KV_TIME_MS;
 
-/// A `Date` header is rounded down to the second, and may be cached for another.
-const DATE_LAG_MS_MAX: u64 = 2000;
 /// The Gregorian calendar repeats after 400 years, which have 146,097 days.
 const CYCLE_YEARS: u64 = 400;
 const CYCLE_SECONDS: u64 = 146_097 * 86_400;
@@ -35,18 +32,10 @@ impl RemoteClock {
             .saturating_add(u64::try_from(self.read_at.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Nodes before version 0.4.0 send only `Date`. If the local clock agrees with it, that is more precise.
+    /// Reads `KV-Time-Ms`. Uses the local clock if a proxy has dropped the header.
     pub(crate) fn of_response(headers: &HeaderMap, local_ms: u64) -> Self {
-        let text = |name| headers.get(name)?.to_str().ok();
-        let by_date = || {
-            let date =
-                httpdate::parse_http_date(text(DATE)?).ok()?.duration_since(UNIX_EPOCH).ok()?;
-            Some(date.as_secs() * 1000)
-                .filter(|it| !(*it..it + DATE_LAG_MS_MAX).contains(&local_ms))
-        };
-        Self::at(
-            text(KV_TIME_MS).and_then(|it| it.parse().ok()).or_else(by_date).unwrap_or(local_ms),
-        )
+        let remote_ms = headers.get(KV_TIME_MS).and_then(|it| it.to_str().ok()?.parse().ok());
+        Self::at(remote_ms.unwrap_or(local_ms))
     }
 }
 
@@ -85,15 +74,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_local_clock_is_used_only_if_it_agrees_with_an_older_node() {
-        let mut headers =
-            HeaderMap::from_iter([(DATE, "Thu, 01 Jan 1970 00:01:00 GMT".parse().unwrap())]);
-        let times = |headers: &HeaderMap| {
-            [5, 60_700, 900_000].map(|it| RemoteClock::of_response(headers, it).unix_ms)
-        };
-        assert_eq!(times(&headers), [60_000, 60_700, 60_000]);
+    fn the_local_clock_is_used_only_if_the_response_has_no_time() {
+        let mut headers = HeaderMap::new();
+        assert_eq!(RemoteClock::of_response(&headers, 5).unix_ms, 5);
+
         headers.insert(KV_TIME_MS, 77.into());
-        assert_eq!(times(&headers), [77; 3]);
+        assert_eq!(RemoteClock::of_response(&headers, 5).unix_ms, 77);
     }
 
     #[test]

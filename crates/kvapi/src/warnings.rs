@@ -20,7 +20,7 @@ pub struct Warnings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Warning {
-    /// A stable code, such as `token-expiring`. Nodes up to 0.4.0 send none.
+    /// A stable code, such as `token-expiring`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
     /// The line of `kvctl check` that reports it, such as `zones`. Later releases may add lines.

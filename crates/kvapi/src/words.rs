@@ -104,12 +104,6 @@ impl PlanPreview {
         if !self.silent.is_empty() {
             let names = self.silent.join(", ");
             cautions.push(format!("no response from {names}, so the sizes above may be too low"));
-            let holds_data =
-                |name: &String| self.nodes.iter().all(|it| it.node != *name || it.copies_after > 0);
-            // Nodes of release 0.2.0 count configured replicas, including replicas that are down.
-            if self.before.survives_zone_loss && self.silent.iter().any(holds_data) {
-                cautions.push("redundancy is lower than shown until all nodes are up".to_owned());
-            }
         }
         cautions
     }

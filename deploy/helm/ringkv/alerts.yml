@@ -410,7 +410,7 @@ groups:
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvnodenotscraped
 
       # Nodes cannot connect to each other once their certificates expire. The thresholds are a share of the lifetime,
-      # and at most a week and a month. Nodes before 0.6.0 report no lifetime.
+      # and at most a week and a month.
       - alert: RingkvCertificateExpires
         expr: >-
           (ringkv_certificate_expiry_timestamp_seconds - time() < 7 * 86400)

@@ -49,7 +49,6 @@ spec:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
             - { name: ZONE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['ringkv.example/zone']" } } }
-            # A variable, because a release before 0.6.0 would reject the flag.
             - { name: KVNODE_REJOIN, value: "true" }
             # The pod has no CPU limit, so the node would size itself for all CPUs of the host. Rounded up.
             - { name: KVNODE_CPUS, valueFrom: { resourceFieldRef: { resource: requests.cpu, divisor: "1" } } }

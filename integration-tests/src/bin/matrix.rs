@@ -21,10 +21,10 @@ struct Arguments {
     /// Run only the cells whose name contains this text.
     #[arg(long, default_value = "")]
     only: String,
-    /// Path of `kvnode-faults` from an earlier release, for a mixed-version cluster.
+    /// Path of `kvnode-faults` from the last release, for a mixed-version cluster.
     #[arg(long)]
     old: Option<PathBuf>,
-    /// The nodes that run the earlier release. Replicas move between nodes 1 and 4.
+    /// The nodes that run the last release. Replicas move between nodes 1 and 4.
     #[arg(long, value_delimiter = ',', default_value = "1,2", requires = "old")]
     old_nodes: Vec<usize>,
 }
@@ -33,8 +33,7 @@ struct Arguments {
 async fn main() -> anyhow::Result<()> {
     let Arguments { parts, part, only, old, old_nodes } = Arguments::parse();
     let old_release = old.map(|binary| OldRelease { binary, nodes: old_nodes });
-    // Earlier releases have neither rebalances nor changes of the replication factor.
-    for all in [cells()].into_iter().chain(old_release.is_none().then(policy_cells)) {
+    for all in [cells(), policy_cells()] {
         let mut chosen = part_of(&all, part, parts);
         chosen.retain(|cell| cell.to_string().contains(&only));
         println!("{} of {} cells", chosen.len(), all.len());

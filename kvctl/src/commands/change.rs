@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use kvapi::plans::{
     ChangeRequest, Done, DraftAnswer, PLAN_CLEAR_PATH, PLAN_PATH, PLAN_STAGE_PATH, StageRequest,
 };
-use kvapi::{Client, ClientError, NodeStatus, ProblemCode};
+use kvapi::{Client, ClientError, NodeStatus};
 use placement::NodeName;
 use serde::Serialize;
 use serde_json::json;
@@ -120,13 +120,7 @@ pub async fn request_at(
     when.check()?;
     let client = globals.client();
     check_draft(&client, &[], when).await?;
-    match client.order(&when.overrides.path(path), body).await {
-        Err(error) if error.problem().is_some_and(|it| it.code == ProblemCode::NoSuchRoute) => {
-            Err(Failure::new(Exit::Conflict, "this change needs nodes of version 0.4.0 or later")
-                .with_hint("upgrade all nodes, then run `kvctl upgrade finish`"))
-        }
-        response => Ok(response),
-    }
+    Ok(client.order(&when.overrides.path(path), body).await)
 }
 
 async fn check_draft(

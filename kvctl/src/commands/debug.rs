@@ -150,24 +150,10 @@ async fn collect(client: &Client) -> Bundle {
 impl Bundle {
     fn add(&mut self, name: &str, contents: Result<Vec<u8>, Failure>) {
         match contents {
-            Ok(contents) => {
-                drop(self.files.insert(
-                    name.to_owned(),
-                    without_keys(&String::from_utf8_lossy(&contents)).into(),
-                ))
-            }
+            Ok(contents) => drop(self.files.insert(name.to_owned(), contents)),
             Err(failure) => self.failures.push((name.to_owned(), failure)),
         }
     }
-}
-
-/// Nodes before version 0.4.0 name the key of a damaged record in their alarms.
-fn without_keys(text: &str) -> String {
-    const MARKER: &str = "data under key ";
-    let mut parts = text.split(MARKER);
-    let first = parts.next();
-    let rest = parts.map(|it| it.trim_start_matches(|it: char| it.is_ascii_hexdigit()));
-    first.into_iter().chain(rest).collect::<Vec<_>>().join("data")
 }
 
 async fn get(client: &Client, address: &str, path: &str) -> Result<Vec<u8>, Failure> {
@@ -203,12 +189,4 @@ fn write_archive(
         archive.append_data(&mut header, format!("ringkv-debug/{name}"), &contents[..])?;
     }
     archive.into_inner()?.finish()?.flush()
-}
-
-#[test]
-fn the_key_of_a_damaged_record_is_removed() {
-    assert_eq!(
-        without_keys("bad value in column family data under key 00016b: truncated"),
-        "bad value in column family data: truncated"
-    );
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use kvapi::Client;
 use kvapi::events::{ClusterEvent, ClusterEvents, EVENTS_PATH};
-use kvapi::{Client, ProblemCode};
 use placement::NodeName;
 
 use crate::exit::{Exit, Failure};
@@ -42,7 +42,7 @@ pub struct Args {
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let client = globals.client();
-    let now_ms = fetch(globals, &client, "limit=0").await?.now_ms;
+    let now_ms = fetch(&client, "limit=0").await?.now_ms;
     let since_ms = args.since.map_or(0, |since| since.resolve(now_ms));
     // Times are printed in whole seconds.
     let until_ms = args.until.map_or(u64::MAX, |until| until.resolve(now_ms).saturating_add(999));
@@ -53,7 +53,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let limit = args.limit.unwrap_or(if args.since.is_some() { u32::MAX } else { LIMIT_DEFAULT });
     let node = args.node.as_ref().map(|name| format!("&node={name}")).unwrap_or_default();
     let query = format!("since_ms={since_ms}&until_ms={until_ms}&limit={limit}{node}");
-    let found = fetch(globals, &client, &query).await?;
+    let found = fetch(&client, &query).await?;
 
     if found.omitted > 0 {
         output::note(&format!(
@@ -85,25 +85,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// During an upgrade, only some endpoints have the route.
-async fn fetch(globals: &Globals, client: &Client, query: &str) -> Result<ClusterEvents, Failure> {
-    let path = format!("{EVENTS_PATH}?{query}");
-    match client.ask(&path).await {
-        Err(error) if error.problem().is_some_and(|it| it.code == ProblemCode::NoSuchRoute) => {}
-        found => return Ok(found?),
-    }
-    for endpoint in &globals.endpoints {
-        let response = client
-            .probe(endpoint.authority(), &path)
-            .await
-            .ok()
-            .filter(|it| it.status().is_success());
-        if let Some(found) = response.and_then(|it| serde_json::from_slice(it.body()).ok()) {
-            return Ok(found);
-        }
-    }
-    Err(Failure::new(Exit::Conflict, "the node keeps no history of events")
-        .with_hint("upgrade all nodes to version 0.4.0 or later"))
+async fn fetch(client: &Client, query: &str) -> Result<ClusterEvents, Failure> {
+    Ok(client.ask(&format!("{EVENTS_PATH}?{query}")).await?)
 }
 
 /// Outlasts outages, because that is when somebody follows the events.
@@ -118,7 +101,7 @@ async fn follow(
     let mut last_now_ms: u64 = 0;
     let mut has_stepped_back = false;
     loop {
-        match fetch(globals, client, &format!("since_ms={since_ms}{node}")).await {
+        match fetch(client, &format!("since_ms={since_ms}{node}")).await {
             Ok(ClusterEvents { events, now_ms, .. }) => {
                 for event in events.iter().filter(|event| event.at_ms.abs_diff(now_ms) >= SETTLE_MS)
                 {

@@ -154,7 +154,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if let Some(warning) = zone_warning(&response.redundancy, replicas) {
         output::note(&warning);
     }
-    for warning in crate::overview::fetch_warnings(&client).await.unwrap_or_default() {
+    for warning in crate::overview::fetch_warnings(&client).await {
         output::note(&format!("warning: {}", warning.detail));
     }
     if let Some(explanation) = explanation {

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use comfy_table::{Cell, CellAlignment};
 use kvapi::quotas::{QUOTAS_PATH, Quota, QuotaRequest, Quotas};
 use kvapi::rate_limits::{RATE_LIMITS_PATH, RateLimit, RateLimits};
-use kvapi::{Client, ClientError, ProblemCode, paths};
+use kvapi::{Client, ClientError, paths};
 use serde::Serialize;
 
 use crate::exit::Failure;
@@ -71,7 +71,7 @@ pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failur
     match command {
         Command::Ls => {}
         Command::Set { prefix, limit } => {
-            // First, because an older cluster rejects it, and nothing should then have changed.
+            // First, because a cluster below feature level 18 rejects it, and nothing should then have changed.
             if let Some(QuotaSize(bytes)) = limit.bytes {
                 set_quota(&client, &prefix, bytes).await?;
             }
@@ -110,16 +110,8 @@ pub fn parse_quota_size(text: &str) -> Result<u64, String> {
 
 async fn list(client: &Client) -> Result<Limits, ClientError> {
     let RateLimits { limits } = client.ask(RATE_LIMITS_PATH).await?;
-
-    let quotas = match client.ask::<Quotas>(QUOTAS_PATH).await {
-        Err(error) if is_unknown_route(&error) => Vec::new(),
-        response => response?.quotas,
-    };
+    let Quotas { quotas, .. } = client.ask(QUOTAS_PATH).await?;
     Ok(Limits { limits, quotas })
-}
-
-fn is_unknown_route(error: &ClientError) -> bool {
-    error.problem().is_some_and(|problem| problem.code == ProblemCode::NoSuchRoute)
 }
 
 async fn set_rates(
@@ -139,14 +131,8 @@ async fn set_quota(client: &Client, prefix: &OsStr, bytes: Option<u64>) -> Resul
     (request.prefix, request.prefix_b64) = text_or_base64(prefix);
     request.bytes = bytes;
 
-    match client.order(QUOTAS_PATH, &request).await {
-        Ok(Quotas { .. }) => Ok(()),
-        Err(error) if is_unknown_route(&error) => {
-            let failure = Failure::usage("the node's release has no storage quotas");
-            Err(failure.with_hint("upgrade all nodes, and run `kvctl upgrade finish`"))
-        }
-        Err(error) => Err(error.into()),
-    }
+    let _: Quotas = client.order(QUOTAS_PATH, &request).await?;
+    Ok(())
 }
 
 async fn remove(client: &Client, prefix: &OsStr) -> Result<(), Failure> {

@@ -69,8 +69,7 @@ pub struct Overrides {
 }
 
 impl Overrides {
-    /// Appends the overrides to `path`. Earlier releases reject the query, so it is sent only if
-    /// needed.
+    /// Appends the overrides to `path`.
     pub fn path(self, path: &str) -> String {
         with_query(path, self.ignore_disk_space.then_some(IGNORE_DISK_SPACE_QUERY))
     }

@@ -175,7 +175,6 @@ fn redis_line(status: &ClusterStatus) -> Option<String> {
     Some(entry("redis", &format!("rejected commands: {counts}; the logs say why")))
 }
 
-/// Nodes before version 0.4.0 do not report the balance.
 pub async fn fetch_balance(client: &Client) -> Option<BalanceReport> {
     client.ask(BALANCE_PATH).await.ok()
 }

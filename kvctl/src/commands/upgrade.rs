@@ -84,7 +84,6 @@ async fn refresh_nodes(globals: &Globals) {
 async fn upgraded_nodes(globals: &Globals, level: u8) -> Result<Vec<String>, Failure> {
     #[derive(Deserialize)]
     struct Version {
-        #[serde(default)]
         feature_levels: Vec<u8>,
     }
     let mut newer = Vec::new();

@@ -8,6 +8,7 @@ use crate::plans::{APPLY, MIGRATIONS, PLAN, PLAN_ACTION, STAGE, a_move, a_plan, 
 use crate::support::{stderr, stdout, wait_for};
 use crate::terminal::Terminal;
 
+const ROLLBACK_CHECK: &str = "GET_v1_admin_migrations_rollback-check";
 const REMOVE: &str = "POST_v1_admin_node_remove";
 
 /// Returns a cluster with a draft, a plan in its grace period, and a response to every command.
@@ -19,6 +20,7 @@ fn busy() -> Fake {
     for call in [APPLY, PLAN_ACTION] {
         fake.respond(call, &json!({ "plan": 3 }));
     }
+    fake.respond(ROLLBACK_CHECK, &json!({}));
     let mut plan = a_plan("published", &[a_move(0, "serving", Some("serving"))]);
     plan["grace_ends_at"] = json!(1_700_003_600_000_u64);
     fake.respond(MIGRATIONS, &json!({ "plans": [plan] }));

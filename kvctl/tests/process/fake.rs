@@ -3,8 +3,10 @@
 use std::fs;
 use std::process::{Command, Output};
 
-use kvapi::Problem;
-use serde_json::Value;
+use kvapi::alarms::ActiveAlarm;
+use kvapi::overview::Overview;
+use kvapi::{Alarm, ClusterStatus, Problem};
+use serde_json::{Value, json};
 
 use crate::support::{DevUp, kvctl, stderr, stdout};
 
@@ -25,6 +27,19 @@ impl Fake {
         let next = self.0.dir.path().join("next-response");
         fs::write(&next, document.to_string()).unwrap();
         fs::rename(next, self.0.dir.path().join("responses").join(call)).unwrap();
+    }
+
+    /// Sets the status, and an overview that contains it. An alarm's detail starts with its node.
+    pub fn report_status(&self, status: &Value) {
+        self.respond("GET_v1_admin_status", status);
+
+        let status: ClusterStatus = serde_json::from_value(status.clone()).unwrap();
+        let complete = |alarm: &Alarm| {
+            let node = status.nodes.iter().find(|it| alarm.detail.starts_with(it.name.as_str()));
+            ActiveAlarm::new(alarm.clone(), node)
+        };
+        let alarms = status.alarms.iter().map(complete).collect();
+        self.respond("GET_v1_admin_overview", &json!(Overview::new(status, alarms)));
     }
 
     /// Sets the response to `call` that takes effect once `trigger` has been posted.

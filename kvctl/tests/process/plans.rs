@@ -77,7 +77,6 @@ n1      n4        8         8.00 MiB
 
 warning      zone z2 holds more (uneven-zones)
 warning      no response from n3, so the sizes above may be too low
-warning      redundancy is lower than shown until all nodes are up
 note         any one node can fail without interrupting the service
 ";
 

@@ -275,6 +275,8 @@ fn an_uninitialized_cluster_suggests_init() {
     assert!(stdout(&run(&["status"])).contains("not initialised"));
 
     std::fs::create_dir_all(dir.path().join("responses")).unwrap();
+    let warnings = dir.path().join("responses/GET_v1_admin_warnings");
+    std::fs::write(warnings, r#"{"warnings": []}"#).unwrap();
     let set_status = |status: serde_json::Value| {
         let path = dir.path().join("responses/GET_v1_admin_status");
         std::fs::write(path, status.to_string()).unwrap();

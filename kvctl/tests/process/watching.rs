@@ -59,7 +59,7 @@ fn a_status_is_drawn_in_place_with_its_age_until_the_user_quits() {
     let set_availability = |now: &str| {
         let mut status = status(true);
         status["availability"]["now"] = json!(now);
-        fake.respond("GET_v1_admin_status", &status);
+        fake.report_status(&status);
     };
     set_availability("all 4 partitions");
     let mut terminal = Terminal::start(&mut fake.command(&["status", "--watch"]));
@@ -89,7 +89,7 @@ fn without_a_terminal_a_status_is_printed_each_time_that_it_changes() {
     let set_availability = |now: &str| {
         let mut status = status(true);
         status["availability"]["now"] = json!(now);
-        fake.respond("GET_v1_admin_status", &status);
+        fake.report_status(&status);
     };
     set_availability("one");
     let dir = tempfile::tempdir().unwrap();

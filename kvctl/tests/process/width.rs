@@ -13,8 +13,6 @@ use crate::plans::{MIGRATIONS, PLAN, a_move, a_plan, draft};
 use crate::support::{status, stdout};
 use crate::terminal::{COLUMNS, Terminal};
 
-const STATUS: &str = "GET_v1_admin_status";
-
 fn name(number: u32) -> String {
     format!("storage-eu-west-1{}-0{}", ["a", "b", "c"][number as usize % 3], 17 + number)
 }
@@ -161,6 +159,7 @@ fn set_other_responses(fake: &Fake) {
     fake.respond("GET_v1_admin_hot-keys", &found);
     let limit = json!({ "prefix": key, "reads": 1_000_000, "writes": null });
     fake.respond("GET_v1_admin_rate-limits", &json!({ "limits": [limit] }));
+    fake.respond("GET_v1_admin_quotas", &json!(kvapi::quotas::Quotas::default()));
     let prefixes = ["customers/", "carts/", "sessions/", "orders/archive/"];
     let scopes = json!({ "read": prefixes, "write": prefixes, "metrics": true });
     let token = json!({ "name": "checkout-service", "id": "0123456789abcdef", "scopes": scopes });
@@ -178,7 +177,7 @@ fn set_other_responses(fake: &Fake) {
 #[test]
 fn no_table_is_wider_than_the_terminal_and_o_wide_shows_all_of_it() {
     let fake = Fake::new();
-    fake.respond(STATUS, &named_status());
+    fake.report_status(&named_status());
     fake.respond("GET_v1_ring", &json!(ring()));
     set_plan_responses(&fake);
     set_other_responses(&fake);
@@ -220,7 +219,7 @@ fn no_table_is_wider_than_the_terminal_and_o_wide_shows_all_of_it() {
 #[test]
 fn colors_only_repeat_the_text_and_honor_no_color() {
     let fake = Fake::new();
-    fake.respond(STATUS, &named_status());
+    fake.report_status(&named_status());
     let bytes = |command: &mut std::process::Command| {
         let mut terminal = Terminal::start(command);
         terminal.wait();

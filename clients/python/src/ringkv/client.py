@@ -512,8 +512,8 @@ class Watch:
         """A bound on staleness, in seconds: the watch has yielded every write that was acknowledged longer ago.
 
         It is about two seconds at most while you iterate on a healthy cluster, and grows during an outage. It is
-        `math.inf` before the first confirmation, until the listing after a `restart` is complete, and with nodes of
-        0.2.0. Any thread may read it.
+        `math.inf` before the first confirmation, and until the listing after a `restart` is complete. Any thread
+        may read it.
         """
         return self._watcher.age
 

@@ -112,8 +112,7 @@ impl CutKeeper {
             Err(error) => error,
         };
 
-        let is_unsupported =
-            matches!(error.code(), Some(ProblemCode::NotImplemented | ProblemCode::NoSuchRoute));
+        let is_unsupported = error.code() == Some(ProblemCode::NotImplemented);
         if !if_needed || !(error.is_cut_failure || is_unsupported) {
             return Err(error);
         }
@@ -197,10 +196,6 @@ impl CutKeeper {
             let timeout = left.min(REQUEST_TIMEOUT_MAX).max(self.client.deadline());
             let error = match self.client.with_deadline(timeout).take_cut(request).await {
                 Ok(cut) => return Ok(cut),
-                // This is safe whatever the cause, because each read reports if it needs a cut.
-                Err(error) if request.if_needed && may_be_older_node(&error) => {
-                    return Ok(Cut::default());
-                }
                 Err(error) => error,
             };
             let is_transient = code_of(&error) != Some(ProblemCode::DiskFull)
@@ -221,12 +216,6 @@ async fn renew(client: Client, id: Arc<str>, observer: Arc<dyn Observer>) {
             observer.note(&format!("cannot renew the cut: {error}"));
         }
     }
-}
-
-/// Returns whether a node without cuts returns this error. Such a node requires an admin token for
-/// any unknown `POST` below `/v1/admin`.
-fn may_be_older_node(error: &ClientError) -> bool {
-    matches!(code_of(error), Some(ProblemCode::NoSuchRoute | ProblemCode::Forbidden))
 }
 
 fn code_of(error: &ClientError) -> Option<ProblemCode> {

@@ -186,20 +186,10 @@ impl Claim {
         self.put_once(precondition).await
     }
 
-    /// Fails if the source has lost writes, or another cluster has taken over its addresses. The
-    /// cluster ID is checked here because older nodes do not reject requests for another cluster.
+    /// Fails if the source has lost writes.
     pub async fn check_source(&self, from: &Side) -> Result<(), Error> {
-        let found = from.client().status().await?.cluster_id;
-        let source = &from.name;
-        let mirror = &self.name;
-        let of = &self.marker.of;
-        if found != *of {
-            return Err(Error::conflict(format!(
-                "{source} is now cluster {found}, but {mirror} is a mirror of cluster {of}"
-            )));
-        }
         match self.marker.is_ahead_of(from).await? {
-            true => Err(source_lost_writes(source, mirror, RESTORED)),
+            true => Err(source_lost_writes(&from.name, &self.name, RESTORED)),
             false => Ok(()),
         }
     }

@@ -104,9 +104,7 @@ impl Lag {
         };
         let cause = match (problem, age) {
             (Some(problem), _) => format!("; in the source, {problem}"),
-            (None, None) => {
-                "; the source has confirmed nothing yet, or runs release 0.2.0".to_owned()
-            }
+            (None, None) => "; the source has confirmed nothing yet".to_owned(),
             (None, Some(_)) => String::new(),
         };
         format!("{subject}: {lag}, {} replicated{cause}", words::count(copied, "change"))

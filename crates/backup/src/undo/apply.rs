@@ -129,7 +129,7 @@ impl Applier<'_> {
                         self.stop_using_transactions("clients keep writing these keys");
                     }
                 }
-                Some(ProblemCode::NotImplemented | ProblemCode::NoSuchRoute) if self.is_atomic => {
+                Some(ProblemCode::NotImplemented) if self.is_atomic => {
                     self.stop_using_transactions("this cluster has no transactions");
                 }
                 Some(ProblemCode::ReadOnly | ProblemCode::DiskFull) => {

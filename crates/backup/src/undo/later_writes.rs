@@ -123,7 +123,7 @@ async fn visit(
     }
 }
 
-/// Returns false if the cluster is too old to report its recording, or the token may not view it.
+/// Returns false if the token may not view the recording.
 async fn has_stopped_recording(source: &Source) -> bool {
     let recording = source.client.ask::<Recording>(RECORDING_PATH).await;
     recording.is_ok_and(|recording| recording.partitions == 0)

@@ -10,8 +10,7 @@ impl Client {
     /// see [`Client::with_deadline`].
     ///
     /// # Errors
-    /// Fails like any other call, and is safe to repeat. A node of an older release returns
-    /// `no-such-route`, or `forbidden` if the token is not an admin's.
+    /// Fails like any other call, and is safe to repeat.
     pub async fn take_cut(&self, request: CutRequest) -> Result<Cut, ClientError> {
         self.order(CUTS_PATH, &request).await
     }

@@ -207,7 +207,7 @@ impl Client {
     }
 
     /// Returns a handle that is [pinned](Client::pinned_to) to the cluster and history of the
-    /// responding node. The handle is not pinned if the node is too old to report them.
+    /// responding node.
     pub async fn pin(&self) -> Result<Self, ClientError> {
         Ok(Self { pinned: ClusterPin::of_response(&self.ring_headers().await?), ..self.clone() })
     }

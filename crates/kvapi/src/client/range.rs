@@ -6,7 +6,6 @@ use placement::PartitionId;
 
 use super::{Client, ClientError, ListedKey, ScanOptions};
 use crate::paths::encode_key64;
-use crate::problem::{Problem, ProblemCode};
 use crate::scan::{SCAN_PATH, ScanOrder};
 
 /// A range of keys to list, and the current position in it. It supports everything in
@@ -18,7 +17,7 @@ use crate::scan::{SCAN_PATH, ScanOrder};
 ///
 /// The bounds mean the same in both directions: `after` < key < `before`. [`Scan::before`] and
 /// [`Scan::reverse`] need feature level 14. Below that level, the scan fails with
-/// [`ProblemCode::NotImplemented`].
+/// [`ProblemCode::NotImplemented`](crate::ProblemCode::NotImplemented).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct Scan {
@@ -95,8 +94,8 @@ impl Scan {
     }
 
     /// Returns the old values of keys whose transactions cannot be decided, instead of failing with
-    /// [`ProblemCode::Overloaded`]. The scan can then miss committed writes to those keys. Needs
-    /// feature level 15.
+    /// [`ProblemCode::Overloaded`](crate::ProblemCode::Overloaded). The scan can then miss committed
+    /// writes to those keys. Needs feature level 15.
     pub fn ignore_stuck_locks(mut self, ignore: bool) -> Self {
         self.ignore_stuck_locks = ignore;
         self
@@ -159,7 +158,7 @@ impl Client {
         if scan.is_finished() {
             return Ok(None);
         }
-        let (keys, next) = self.fetch_page(&scan.path()).await.map_err(explain_older_node)?;
+        let (keys, next) = self.fetch_page(&scan.path()).await?;
         scan.limit = scan.limit.map(|limit| limit.saturating_sub(keys.len() as u64));
         scan.is_finished = next.is_none();
         match scan.reverse {
@@ -168,19 +167,4 @@ impl Client {
         }
         Ok(Some(keys))
     }
-}
-
-/// Older nodes reject `reverse` and `before` as unknown parameters. Converts that error to the
-/// error that a newer node in the same cluster returns.
-fn explain_older_node(error: ClientError) -> ClientError {
-    let is_unknown = |problem: &&Problem| {
-        let texts = ["unknown field `reverse`", "unknown field `before_b64`"];
-        problem.code == ProblemCode::MalformedRequest
-            && texts.iter().any(|text| problem.detail.contains(text))
-    };
-    let Some(original) = error.problem().filter(is_unknown) else { return error };
-    let detail = "a scan with `reverse` or `before` needs feature level 14, but a node runs an older release";
-    let problem = Problem::new(ProblemCode::NotImplemented, detail).with_epoch(original.epoch);
-    let hint = "upgrade all nodes, then run `kvctl upgrade finish`";
-    ClientError::Problem(Box::new(problem.with_hint(hint)))
 }

@@ -31,10 +31,8 @@ use crate::watch::{
 
 /// The interval of `handle_progress` events that the client requests.
 const PROGRESS_INTERVAL_MS: HeaderValue = HeaderValue::from_static("1000");
-/// A node that has accepted `PROGRESS_INTERVAL_MS` is considered hung after this much silence.
+/// A node is considered hung after this much silence.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
-/// The silence limit for nodes of release 0.2.0, which send `handle_progress` every ten seconds.
-const SILENCE_MAX_WITHOUT_INTERVAL: Duration = Duration::from_secs(25);
 /// Maximum backoff before another node is tried.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum size of an error response, which may contain a resume token.
@@ -355,9 +353,9 @@ impl Watcher {
     fn handle_progress(&mut self, data: &str) -> Option<String> {
         let events = self.events.as_mut()?;
         let now = Instant::now();
-        // Nodes of 0.2.0 do not report freshness.
-        let freshness = serde_json::from_str::<Freshness>(data).ok();
-        self.status.update(freshness.map(|it| (events.clock.sent_at(it.elapsed_ms, now), it)));
+        if let Ok(freshness) = serde_json::from_str::<Freshness>(data) {
+            self.status.update(events.clock.sent_at(freshness.elapsed_ms, now), freshness);
+        }
         let Progress { token } = serde_json::from_str(data).ok()?;
         self.anchor = None;
         self.options.from = Some(token.clone());
@@ -442,15 +440,10 @@ impl Watcher {
         }
 
         if head.status == StatusCode::OK {
-            let silence_max = match head.headers.contains_key(KV_PROGRESS_INTERVAL_MS) {
-                true => SILENCE_MAX,
-                false => SILENCE_MAX_WITHOUT_INTERVAL,
-            };
             return Ok(Ok(Opened::Events(Box::new(Events {
                 body,
                 buffer: BytesMut::new(),
                 authority: Arc::clone(&pool.authority),
-                silence_max,
                 clock,
                 _connection: connection,
             }))));
@@ -480,7 +473,6 @@ struct Events {
     body: Incoming,
     buffer: BytesMut,
     authority: Arc<str>,
-    silence_max: Duration,
     clock: StreamClock,
     /// Keeps the connection open until this value is dropped.
     _connection: Sender,
@@ -505,7 +497,7 @@ impl Events {
             if self.buffer.len() > EVENT_BYTES_MAX {
                 return None;
             }
-            let frame = timeout(self.silence_max, pin!(self.body.frame())).await.ok()??.ok()?;
+            let frame = timeout(SILENCE_MAX, pin!(self.body.frame())).await.ok()??.ok()?;
             if let Ok(data) = frame.into_data() {
                 self.buffer.extend_from_slice(&data);
             }

@@ -48,8 +48,8 @@ impl WatchStatus {
     /// A bound on staleness: the watch has yielded every write that was acknowledged longer ago
     /// than this. It is about two seconds at most on a healthy cluster, and grows during an outage.
     ///
-    /// `None` means that there is no bound: before the first confirmation, while keys are listed
-    /// after [`Watched::Restarted`](super::Watched::Restarted), and with nodes of 0.2.0.
+    /// `None` means that there is no bound: before the first confirmation, and while keys are listed
+    /// after [`Watched::Restarted`](super::Watched::Restarted).
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
         self.state().complete_at.map(|at| at.elapsed())
@@ -108,13 +108,9 @@ impl WatchStatus {
     }
 
     /// Records a `progress` event and the time at which the node sent it.
-    pub(super) fn update(&self, progress: Option<(Instant, Freshness)>) {
+    pub(super) fn update(&self, sent_at: Instant, freshness: Freshness) {
+        let Freshness { age_ms, behind, unavailable, .. } = freshness;
         let mut state = self.state();
-        let Some((sent_at, Freshness { age_ms, behind, unavailable, .. })) = progress else {
-            state.behind = Vec::new();
-            state.unavailable = Vec::new();
-            return;
-        };
         let complete_at = age_ms.and_then(|age| sent_at.checked_sub(Duration::from_millis(age)));
         state.complete_at = state.complete_at.max(complete_at);
         state.behind = behind;
@@ -208,8 +204,8 @@ mod tests {
         let status = WatchStatus::new();
         let report = |age_ms| Freshness { age_ms, behind: vec![3], ..Freshness::default() };
         status.set_connected(true);
-        status.update(Some((Instant::now(), report(Some(700)))));
-        status.update(Some((Instant::now(), report(None))));
+        status.update(Instant::now(), report(Some(700)));
+        status.update(Instant::now(), report(None));
         assert!(status.age() >= Some(Duration::from_millis(700)));
         assert_eq!(status.problem().as_deref(), Some("events are delayed in partition 3"));
         status.restart();

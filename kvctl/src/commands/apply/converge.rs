@@ -408,10 +408,7 @@ fn blocked_by(error: ClientError) -> Result<Step, Failure> {
         ) || problem.rule.as_deref().is_some_and(|rule| RULES_OF_RACES.contains(&rule))
     });
 
-    let is_old_release = error.problem().is_some_and(|it| it.code == ProblemCode::NoSuchRoute);
-
     match error.kind() {
-        _ if is_old_release => Err(Failure { exit: Exit::Conflict, ..error.into() }),
         ErrorKind::Unavailable | ErrorKind::OutcomeUnknown => Ok(Step::Blocked(error.into())),
         _ if is_race => Ok(Step::Blocked(Failure { exit: Exit::Conflict, ..error.into() })),
         ErrorKind::Unsafe => Err(Failure { exit: Exit::Conflict, ..error.into() }),

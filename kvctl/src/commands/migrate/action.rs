@@ -8,7 +8,7 @@ use kvapi::plans::{
     Done, MIGRATIONS_PATH, Migrations, MoveRecord, ORDER_PATH, PlanAction, PlanActionRequest,
     PlanAnswer, PlanPhase, PlanRecord, ROLLBACK_CHECK_PATH,
 };
-use kvapi::{Client, Health, NodeStatus, ProblemCode};
+use kvapi::{Client, Health, NodeStatus};
 use placement::Ring;
 
 use super::{find, purpose};
@@ -190,15 +190,11 @@ fn check_phase(action: PlanAction, plan: &PlanRecord) -> Result<(), Failure> {
     Err(Failure::new(Exit::Conflict, message).with_hint(hint))
 }
 
-/// Fails with the error that a rollback would return. Nodes of version 0.2.0 lack this check.
+/// Fails with the error that a rollback would return.
 async fn check_rollback(client: &Client, id: u64, query: Option<&str>) -> Result<(), Failure> {
-    match client.ask::<Done>(&with_query(&format!("{ROLLBACK_CHECK_PATH}?plan={id}"), query)).await
-    {
-        Err(error) if error.problem().is_none_or(|it| it.code != ProblemCode::NoSuchRoute) => {
-            Err(error.into())
-        }
-        Ok(_) | Err(_) => Ok(()),
-    }
+    let path = with_query(&format!("{ROLLBACK_CHECK_PATH}?plan={id}"), query);
+    client.ask::<Done>(&path).await?;
+    Ok(())
 }
 
 /// Describes the effect of a destructive action for the prompt. Returns `None` if the action needs

@@ -41,13 +41,7 @@ pub async fn set(
         return Err(Failure::new(Exit::Conflict, message)
             .with_hint("`kvctl events` shows who started the maintenance"));
     }
-    let response: MaintenanceAnswer = match client.order(&path, &request).await {
-        // Nodes before version 0.4.0 know neither parameter.
-        Err(error) if !query.is_empty() && error.problem().is_some_and(|it| it.status == 400) => {
-            client.order(MAINTENANCE_PATH, &request).await?
-        }
-        response => response?,
-    };
+    let response: MaintenanceAnswer = client.order(&path, &request).await?;
 
     warnings(&before, &request).iter().for_each(|it| output::note(&format!("warning: {it}")));
     // The command has waited for replicas that were catching up, so the earlier status may be outdated.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypeVar
 
@@ -66,8 +66,8 @@ class Listen:
     request: Request
     seconds: float
     """For the beginning of the answer."""
-    silence: Callable[[Mapping[str, str]], float]
-    """Seconds for each further piece, given the headers of the response."""
+    silence_seconds: float
+    """For each further piece."""
 
 
 @dataclass(frozen=True)

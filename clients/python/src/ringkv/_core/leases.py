@@ -19,8 +19,8 @@ from .wire import Answer, Failure, Request, as_bytes, to_base64
 # The first and the longest pause of a waiter that cannot queue. The second also limits a long poll.
 POLL_SECONDS = 0.02
 POLL_SECONDS_MAX = 0.5
-# What a request for the queue returns up to 0.4.0, and until the upgrade is finished.
-NO_QUEUE_STATUSES = (404, 501)
+# What a request for the queue returns below feature level 17.
+NO_QUEUE_STATUS = 501
 
 
 @dataclass
@@ -138,7 +138,7 @@ class Lease:
 
             reply = yield from self._poll_queue()
             self._cluster_has_queues = not (
-                isinstance(reply, Answer) and reply.status in NO_QUEUE_STATUSES
+                isinstance(reply, Answer) and reply.status == NO_QUEUE_STATUS
             )
             if not isinstance(reply, Answer) or reply.status != 200:
                 locks.note(as_bytes(self.key), self.nodes.clock(), is_contended=False)

@@ -223,7 +223,7 @@ class Listing:
         return None if self.limit == 0 else self
 
     def request(self) -> Request:
-        """The request for the next page. Older nodes reject parameters that they do not know."""
+        """The request for the next page."""
         limit = PAGE_KEYS if self.limit is None else min(self.limit, PAGE_KEYS)
         query: dict[str, Any] = {"limit": limit, "prefix_b64": to_base64(as_bytes(self.prefix))}
         if self.after is not None:

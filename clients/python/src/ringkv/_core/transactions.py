@@ -96,13 +96,6 @@ def send(nodes: Nodes, request: Request, timeout: float) -> Steps[Any]:
     except OutcomeUnknownError as error:
         error.args = (str(error).replace(WRITE_ADVICE, TRANSACTION_ADVICE),)
         raise
-    except RefusedError as error:
-        if error.code == "no-such-route":
-            error.args = (
-                "the node is too old for transactions: upgrade the cluster, then run "
-                "`kvctl upgrade finish` (no-such-route)",
-            )
-        raise
     return document
 
 

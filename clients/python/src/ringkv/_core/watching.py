@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 from collections import deque
-from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeGuard, get_args
 
@@ -19,11 +18,8 @@ from .requests import Listing
 from .retries import Backoff
 from .wire import Answer, Failure, Problem, Request, as_bytes, bytes_in, to_base64
 
-PROGRESS_INTERVAL = "KV-Progress-Interval-Ms"
 # A node that has promised a `progress` event every second is considered hung after this long.
 SILENCE_SECONDS = 6.0
-# The same for a node of 0.2.0, which sends one every ten seconds.
-SILENCE_SECONDS_WITHOUT_INTERVAL = 25.0
 PAUSE_SECONDS_MAX = 1.0
 # How much faster than a node's clock the client's clock may run.
 DRIFT = 1.001
@@ -152,12 +148,12 @@ class Watcher:
         token = self._newest_token or ""
         if token and self._anchor:
             token = f"{token.partition('.')[0]}.{self._anchor}"
-        headers = {"KV-Partial-Resume": "true", PROGRESS_INTERVAL: "1000"}
+        headers = {"KV-Partial-Resume": "true", "KV-Progress-Interval-Ms": "1000"}
         request = Request("POST", f"/v1/watch?{query}", headers=headers, body=as_bytes(token))
         seconds = max(ATTEMPT_SECONDS, self.timeout / 2)
         request = bound(self._pinned(request), seconds)
         self._stream_clock = (0, self.nodes.clock())
-        reply: Stream | Answer | Failure = yield Listen(node, request, seconds, silence_max)
+        reply: Stream | Answer | Failure = yield Listen(node, request, seconds, SILENCE_SECONDS)
         if isinstance(reply, Failure):
             self.nodes.leave(chosen, reply.reason, is_silent=True)
         if isinstance(reply, Stream) or (isinstance(reply, Answer) and reply.status == 410):
@@ -252,12 +248,6 @@ class Watcher:
         complete_at = -math.inf if age_ms is None else sent_at - age_ms / 1000
         behind, unavailable = tuple(data.get("behind", ())), tuple(data.get("unavailable", ()))
         return Progress(data.get("token"), complete_at, behind, unavailable)
-
-
-def silence_max(headers: Mapping[str, str]) -> float:
-    """Seconds after which the silent stream of a response with these headers is abandoned."""
-    has_interval = PROGRESS_INTERVAL.lower() in headers
-    return SILENCE_SECONDS if has_interval else SILENCE_SECONDS_WITHOUT_INTERVAL
 
 
 def is_event(kind: str) -> TypeGuard[EventKind]:

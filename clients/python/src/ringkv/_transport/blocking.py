@@ -347,7 +347,7 @@ class Transport:
             if connection.parser.status != 200:
                 return connection.parser.answer()
             headers = connection.parser.headers
-            listening, connection = Listening(connection, effect.silence(headers)), None
+            listening, connection = Listening(connection, effect.silence_seconds), None
         except OSError as error:
             reraise_if_foreign(error)
             return failure_of(effect.node, error, was_sent=connection is not None)

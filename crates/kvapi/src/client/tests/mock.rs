@@ -144,7 +144,7 @@ impl MockNode {
         self.requests.lock().unwrap().clear();
     }
 
-    /// Accepts the next multiplexed stream. Otherwise the node is too old to know the route.
+    /// Accepts the next multiplexed stream. Otherwise the node rejects it.
     pub fn accept_stream(&self) -> mpsc::UnboundedReceiver<MockStream> {
         let (sender, receiver) = mpsc::unbounded_channel();
         *self.streams.lock().unwrap() = Some(sender);
