@@ -1,21 +1,36 @@
 """The documented names and signatures of the last release still exist. Additions are allowed.
 
-Run this file to list all public names, of which `scripts/pin-surface` keeps the documented ones.
+The test runs this file with the release's package, to list its public names.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import inspect
+import os
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 import ringkv
 from ringkv import aio, client
 
-FIXTURES = Path(__file__).parents[3] / "integration-tests" / "fixtures"
+ROOT = Path(__file__).parents[3]
+# The manual and the examples, as git pathspecs.
+USER_DOCS = [
+    "README.md",
+    "docs/*.md",
+    ":!docs/adr",
+    ":!docs/testing*",
+    "clients/examples",
+    "clients/python/README.md",
+    "deploy",
+]
 # Methods return these classes, but the package does not export them. Their constructors are private.
 RETURNED = [client.Lock, client.Watch, aio.AsyncLock, aio.AsyncWatch]
 SPECIAL = ["init", "enter", "exit", "iter", "next", "aenter", "aexit", "aiter", "anext"]
@@ -72,12 +87,39 @@ def describe_package() -> set[str]:
     return lines
 
 
-def test_the_names_and_signatures_of_the_last_release_still_exist() -> None:
-    lists = sorted(FIXTURES.glob("*/python.txt"))
-    assert lists
-    for file in lists:
-        missing = set(file.read_text().splitlines()) - describe_package()
-        assert not missing, f"changed since {file.parent.name}: {sorted(missing)}"
+def git(*arguments: str) -> bytes:
+    return subprocess.check_output(["git", *arguments], cwd=os.environ.get("RINGKV_CHECKOUT", ROOT))
+
+
+def documented_names(commit: str, directory: Path) -> set[str]:
+    """List the part of a release's public interface that its user docs show."""
+    archive = git("archive", f"{commit}:clients/python/src")
+    subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
+    environment = os.environ | {"PYTHONPATH": str(directory)}
+    lines = subprocess.check_output([sys.executable, __file__], env=environment, text=True)
+
+    words = set(re.findall(r"\w+", git("grep", "-h", "", commit, "--", *USER_DOCS).decode()))
+
+    def is_documented(line: str) -> bool:
+        # A line starts with a path such as `ringkv.Client.put(ttl)`.
+        path = re.sub(r"__\w+__", "", line.split(":")[0])
+        return set(re.findall(r"\w+", path)) <= words
+
+    return set(filter(is_documented, lines.splitlines()))
+
+
+def test_the_names_and_signatures_of_the_last_release_still_exist(tmp_path: Path) -> None:
+    commit = (ROOT / ".config" / "last-release").read_text().strip()
+    try:
+        git("cat-file", "-e", commit)
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        if os.environ.get("CI") == "true":
+            raise
+        pytest.skip(f"the git history lacks the release {commit}")
+
+    documented = documented_names(commit, tmp_path)
+    assert "ringkv.Client" in documented
+    assert sorted(documented - describe_package()) == []
 
 
 if __name__ == "__main__":

@@ -1,9 +1,10 @@
-//! Compatibility with the pinned releases. These tests need neither their binaries nor the git
-//! history: they read what is committed in `integration-tests/fixtures`. Never edit those files to
-//! make a test pass.
+//! Compatibility with the pinned releases. Except in `from_268dc24`, these tests need neither their
+//! binaries nor the git history: they read what is committed in `integration-tests/fixtures`. Never
+//! edit those files to make a test pass.
 
 mod data;
 mod rust_client;
+mod self_described;
 mod surface;
 
 use std::path::{Path, PathBuf};
@@ -152,13 +153,13 @@ mod v268dc24 {
     }
 
     #[test]
-    fn commands_flags_and_settings_still_exist() -> anyhow::Result<()> {
-        surface::check_command_lines(RELEASE)
+    fn setting_aliases_still_exist() -> anyhow::Result<()> {
+        surface::check_setting_aliases(RELEASE)
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn routes_json_fields_error_codes_and_metrics_still_exist() -> anyhow::Result<()> {
-        Box::pin(surface::check_api(RELEASE)).await
+    async fn json_output_and_metrics_still_exist() -> anyhow::Result<()> {
+        Box::pin(surface::check_output(RELEASE)).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,6 +170,20 @@ mod v268dc24 {
     #[test]
     fn names_that_no_binary_lists_are_still_in_the_source() -> anyhow::Result<()> {
         surface::check_literals(RELEASE)
+    }
+}
+
+mod from_268dc24 {
+    use super::self_described;
+
+    #[test]
+    fn commands_flags_and_settings_still_exist() -> anyhow::Result<()> {
+        self_described::check_command_lines("268dc24")
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn routes_json_fields_and_error_codes_still_exist() -> anyhow::Result<()> {
+        Box::pin(self_described::check_api("268dc24")).await
     }
 }
 
