@@ -74,7 +74,7 @@ impl Live {
                 vnodes_per_node: 4,
                 policy: TokenPolicy::Balanced,
                 election_timeout_ms: None,
-is_filling: false,
+                is_filling: false,
             };
             let bootstrapped = node.init(vec![peer_address.to_string()], options).await;
             bootstrapped.expect("a node can bootstrap a cluster of its own");
