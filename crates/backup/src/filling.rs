@@ -8,8 +8,10 @@
 //! 3. Close the cluster again, because a job that withdrew may have reopened it before the marker existed.
 //! 4. Check again, since a client may have written before step 2. Then clear the flag, or withdraw.
 //!
-//! A job that finds a marker continues at step 3. The nodes reopen the cluster when the marker is deleted.
+//! A job that finds a marker continues at step 3. The nodes reopen the cluster when the marker is deleted,
+//! except by a batch.
 
+use kvapi::batch::{BatchOp, BatchRequest, VersionField};
 use kvapi::claim::Claim;
 use kvapi::closure::ClosureState;
 use kvapi::{Client, ClientError, GetOptions, Precondition, ProblemCode, Scan, words};
@@ -97,7 +99,29 @@ impl<'a> Filling<'a> {
         }
     }
 
-    /// Leaves the cluster as the job has found it, after a failure that preceded its first record.
+    /// Makes way for another job, after a failure that preceded the first record. The cluster stays closed:
+    /// applications may have their tokens by now, and would take the keys for deleted.
+    /// `is_own` returns whether no other process relies on a marker with this value.
+    pub async fn abandon(&self, is_own: impl Fn(&[u8]) -> bool) {
+        let abandoned = async {
+            let found = self.client.get(self.marker_key.as_bytes(), GetOptions::default()).await?;
+            if let Some(marker) = found.into_value().filter(|marker| is_own(&marker.bytes)) {
+                let if_match = Some(VersionField::Number(marker.version));
+                let ops = vec![BatchOp { if_match, ..BatchOp::delete(self.marker_key) }];
+                self.client.batch(&BatchRequest { ops, atomic: false }).await?;
+            }
+            self.client.closure().await
+        };
+        // If the marker remains, the next job names it.
+        if !matches!(abandoned.await, Ok(ClosureState::Open)) {
+            self.observer.note(
+                "the destination is empty, and rejects clients until a restore or a mirror has filled it, \
+                 or until you run `kvctl reopen` there",
+            );
+        }
+    }
+
+    /// Leaves the cluster as the job has found it, after a failure to begin.
     /// `is_own` returns whether no other process relies on a marker with this value.
     pub async fn withdraw(&self, is_own: impl Fn(&[u8]) -> bool) {
         if !self.was_open {

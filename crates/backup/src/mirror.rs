@@ -163,7 +163,7 @@ impl Mirror {
 
         let result = self.copy_access_during(Box::pin(self.run_claimed(&mut claim, then))).await;
         if result.is_err() && !self.has_written.load(Ordering::SeqCst) {
-            claim.withdraw(&filling).await;
+            claim.abandon(&filling).await;
         }
         result
     }

@@ -180,7 +180,7 @@ async fn restore_part(
         });
         let result = result.await;
         if result.is_err() && !is_resumed && loader.writes.load(Ordering::SeqCst) == 0 {
-            ownership.withdraw(&filling).await;
+            ownership.abandon(&filling).await;
         }
         stored = result?;
     }

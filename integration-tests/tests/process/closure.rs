@@ -167,7 +167,8 @@ async fn a_cutover_retires_its_source_and_ends_its_watches() -> anyhow::Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_that_cannot_begin_leaves_its_destination_open() -> anyhow::Result<()> {
+async fn a_failed_job_keeps_an_empty_destination_closed_and_one_in_use_open() -> anyhow::Result<()>
+{
     let small = ["--value-bytes-max", "1KiB"].map(str::to_owned).to_vec();
     let options = ClusterOptions { nodes: 1, arguments: small, ..Default::default() };
     let (from, to) = tokio::try_join!(start(1, 1), Cluster::start(options))?;
@@ -179,6 +180,8 @@ async fn a_job_that_cannot_begin_leaves_its_destination_open() -> anyhow::Result
     let steps = [
         (&restore[..], 2, "--value-bytes-max"),
         ("get ringkv/restore", 3, ""),
+        ("get large --timeout 200ms", 7, "being filled"),
+        ("reopen", 0, ""),
         ("put live v --timeout 1s", 0, ""),
     ];
     expect_all(&to, &steps).await?;

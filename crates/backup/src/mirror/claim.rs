@@ -26,7 +26,7 @@ const RESTORED: &str = "restored from disk snapshots";
 const TAKEN_OVER_HINT: &str =
     "if the other run is still active, let it finish: running this command again would stop it";
 const NOT_EMPTY_HINT: &str = "if the cutover has already completed, there is nothing to do; \
-    otherwise mirror into a new cluster";
+    otherwise mirror into a new cluster, which `kvctl init --filling` protects from early writes";
 
 /// The exclusive right to write to a mirror's destination.
 #[derive(Debug)]
@@ -99,8 +99,8 @@ impl Claim {
         }
 
         let closed = claim.close_and_check(mirror, filling).await;
-        if closed.is_err() {
-            claim.withdraw(filling).await;
+        if closed.is_err() && claim.is_new() {
+            filling.withdraw(|marker| claim.is_named_by(marker)).await;
         }
         closed.map(|()| claim)
     }
@@ -136,11 +136,18 @@ impl Claim {
     }
 
     /// Ends a mirror that has copied no key, unless it is older than this run or has been in sync.
-    pub async fn withdraw(&self, filling: &Filling<'_>) {
-        if self.is_first && !self.marker.is_synced() {
-            let claim = kvapi::claim::Claim { key: KEY, run: self.marker.run };
-            filling.withdraw(|value| claim.holds(value)).await;
+    pub async fn abandon(&self, filling: &Filling<'_>) {
+        if self.is_new() {
+            filling.abandon(|marker| self.is_named_by(marker)).await;
         }
+    }
+
+    fn is_new(&self) -> bool {
+        self.is_first && !self.marker.is_synced()
+    }
+
+    fn is_named_by(&self, marker: &[u8]) -> bool {
+        kvapi::claim::Claim { key: KEY, run: self.marker.run }.holds(marker)
     }
 
     /// Replaces the marker of an earlier run. That run may still be active, and then changes its

@@ -162,7 +162,10 @@ async fn take_part(
 
 fn not_empty_hint(part: Part) -> &'static str {
     match part.count {
-        1 => "restore into a new cluster, or bring keys back into this cluster with `kvctl undo`",
+        1 => {
+            "restore into a new cluster, which `kvctl init --filling` protects from early writes, \
+             or bring keys back into this cluster with `kvctl undo`"
+        }
         _ => {
             "if another part has printed `the cluster matches the backup`, the restore is \
              complete; otherwise restore into a new cluster"
@@ -202,15 +205,20 @@ impl Ownership {
         }
     }
 
+    /// Ends a restore that has failed to begin, unless another process has joined it.
+    async fn withdraw(&self, filling: &Filling<'_>) {
+        filling.withdraw(|marker| self.is_sole_owner(marker)).await;
+    }
+
     /// Ends a restore that has stored no record, unless another process has joined it.
-    pub(super) async fn withdraw(&self, filling: &Filling<'_>) {
-        let is_own = |value: &[u8]| {
-            serde_json::from_slice::<Marker>(value).is_ok_and(|Marker { run, progress, .. }| {
-                run == self.run
-                    && progress.parts.iter().all(|it| [0, self.owner].contains(&it.owner))
-            })
-        };
-        filling.withdraw(is_own).await;
+    pub(super) async fn abandon(&self, filling: &Filling<'_>) {
+        filling.abandon(|marker| self.is_sole_owner(marker)).await;
+    }
+
+    fn is_sole_owner(&self, marker: &[u8]) -> bool {
+        serde_json::from_slice::<Marker>(marker).is_ok_and(|Marker { run, progress, .. }| {
+            run == self.run && progress.parts.iter().all(|it| [0, self.owner].contains(&it.owner))
+        })
     }
 
     /// Records that further ranges are stored.
