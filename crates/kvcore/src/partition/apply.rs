@@ -174,7 +174,7 @@ fn apply_command<R: Records>(
 
             // Earlier releases return to a mirror's source by ending its read-only mode.
             if millis == 0 && state.closure == Some(Closure::Retired) {
-                state.closure = None;
+                set_closure(state, records, None);
             }
 
             // The version and the event promise that no write follows them.
@@ -189,7 +189,7 @@ fn apply_command<R: Records>(
             Ok(WriteOutcome::ReadOnlySet(version))
         }
         Command::SetClosure(closure) => {
-            state.closure = closure;
+            set_closure(state, records, closure);
             let is_pending = closure.is_some() && state.transactions.writing_intents > 0;
             Ok(WriteOutcome::ClosureSet { is_pending })
         }
@@ -197,6 +197,13 @@ fn apply_command<R: Records>(
             transaction::apply(state, records, step).map(WriteOutcome::Transaction)
         }
     }
+}
+
+fn set_closure<R: Records>(state: &mut PartitionState, records: &mut R, closure: Option<Closure>) {
+    if state.closure == Some(Closure::Retired) && closure != state.closure {
+        lost_versions::skip_successor(state, records);
+    }
+    state.closure = closure;
 }
 
 /// Stores records from a backup under new versions, which are greater than `above`. Skips the

@@ -62,6 +62,13 @@ pub(super) fn skip<R: Records>(state: &mut PartitionState, records: &mut R, abov
     }
 }
 
+/// Skips the versions that the destination of a cutover may have issued. They have started at the time of the
+/// mirror, or one headroom above this cluster's.
+pub(super) fn skip_successor<R: Records>(state: &mut PartitionState, records: &mut R) {
+    let above = state.version.get().saturating_add(2 * HEADROOM);
+    skip(state, records, Version(above.max(state.wall_ms().saturating_mul(1000))));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -94,6 +94,23 @@ fn ending_read_only_mode_reopens_only_a_retired_partition() {
 }
 
 #[test]
+fn a_retired_partition_reopens_above_the_versions_of_its_successor() {
+    const NOW_MS: u64 = 1_800_000_000_000;
+    for reopen in [Command::SetClosure(None), Command::SetReadOnly { millis: 0 }] {
+        // The second source has been restored a moment ago.
+        for version in [7, NOW_MS * 1000 - 7] {
+            let (mut state, mut rows) = closed(Closure::Retired);
+            state.clock_ms = NOW_MS;
+            state.version = Version(version);
+            let successor = (version + (1 << 32)).max((NOW_MS - 1000) * 1000) + 100_000;
+
+            let _ = rows.apply(&mut state, reopen.clone());
+            assert!(state.version.get() > successor, "{reopen:?} from {version}");
+        }
+    }
+}
+
+#[test]
 fn a_closed_gate_serves_only_the_markers() {
     let gate = ReadGate::default();
     let check = |key: &[u8]| gate.check_key(PartitionId::new(0), key);
