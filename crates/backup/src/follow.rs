@@ -17,11 +17,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backup_format::changes::Point;
-use kvapi::ErrorKind;
+use kvapi::{ErrorKind, Scan};
 use retry::Backoff;
 use tokio::time::sleep;
 
 use crate::access::Saver;
+use crate::filling::reject_if_filling;
 use crate::{Consistency, Error, Observer, Source, Target};
 use cuts::PointCuts;
 use full_reads::FullReads;
@@ -64,6 +65,8 @@ struct Archiver<'a> {
     access: Saver,
     /// A new archiver takes over immediately, because its predecessor has usually stopped.
     was_displaced: bool,
+    /// The cluster of the last session.
+    cluster: Option<u128>,
 }
 
 /// Follows a cluster until `cancelled` completes, and then returns its output. Outages are reported and retried.
@@ -86,6 +89,7 @@ pub async fn follow<T>(
         links: LinkChecker::default(),
         access: Saver::default(),
         was_displaced: false,
+        cluster: None,
     };
 
     let ended = tokio::select! {
@@ -138,11 +142,31 @@ impl Archiver<'_> {
         }
     }
 
+    /// Fails while the cluster's replacement is empty. It awaits a restore, which would find two clusters in
+    /// the target.
+    async fn accept_cluster(&mut self) -> Result<(), Error> {
+        let client = self.source.client.pin().await?;
+        let found = client.pinned().map(|pin| pin.cluster);
+
+        if self.cluster.is_some_and(|last| Some(last) != found) {
+            reject_if_filling(&client).await?;
+            let mut scan = Scan::default().keys_only(true).page_keys(1);
+            if client.next_page(&mut scan).await?.unwrap_or_default().is_empty() {
+                return Err(Error::conflict(
+                    "a new cluster has taken the addresses, and is still empty",
+                ));
+            }
+        }
+        self.cluster = found;
+        Ok(())
+    }
+
     async fn step(&mut self, current: &mut Option<Session>) -> Result<Option<Saved>, Error> {
         let observer = self.observer;
         let session = match current {
             Some(session) => session,
             None => {
+                self.accept_cluster().await?;
                 self.links.start(self.target, observer.as_ref()).await?;
                 current.insert(Session::open(self).await?)
             }

@@ -222,6 +222,49 @@ async fn applications_resume_on_a_cluster_that_is_restored_while_they_retry() ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_and_an_archiver_follow_a_restore_at_the_same_addresses() -> anyhow::Result<()> {
+    let options = ClusterOptions { nodes: 1, is_secure: false, ..Default::default() };
+    let cluster = Cluster::start(options).await?;
+    let client = cluster.routing_client(READY_DEADLINE).await?;
+    client.increment(COUNTER.as_bytes(), FIRST_COUNT, &IncrementOptions::default()).await?;
+
+    let directory = tempfile::tempdir()?;
+    let target = text_of(directory.path())?;
+    let address = cluster.node(0).client_address();
+    let follow = ["--endpoints", &address, "backup", "follow", target, "--interval", "200ms"];
+    let archiver = Background::start(&find_binary("kvctl", "KVCTL")?, &follow)?;
+    let wait_for_count = async |count: i64| {
+        wait_for("the archiver to save the counter", READY_DEADLINE, async || {
+            let listed = kvctl_ok(&cluster, &["backup", "ls", target, "-o", "json"]).await;
+            let listed: Value =
+                serde_json::from_str(&listed.unwrap_or_default()).unwrap_or_default();
+            let newest = listed["backups"].as_array().and_then(|all| all.last()?["name"].as_str());
+            let export = ["backup", "export", target, newest.unwrap_or("none"), "--at", "latest"];
+            match kvctl_ok(&cluster, &export).await {
+                Ok(lines) if lines.contains(&format!(r#""value":"{count}""#)) => Ok(()),
+                other => Err(format!("{other:?}: {}", archiver.stderr())),
+            }
+        })
+        .await
+    };
+    wait_for_count(FIRST_COUNT).await?;
+
+    cluster.node(0).kill()?;
+    cluster.node(0).wipe()?;
+    cluster.node(0).start()?;
+    cluster.wait_status(0, "/livez", 200).await?;
+    kvctl_ok(&cluster, &["init", "--partitions", "4"]).await?;
+    archiver.wait_stderr("is still empty").await?;
+    kvctl_ok(&cluster, &["restore", target]).await?;
+
+    client.refresh().await?;
+    let (count, ..) = client.increment(COUNTER.as_bytes(), 1, &IncrementOptions::default()).await?;
+    ensure!(count == FIRST_COUNT + 1, "the counter is {count}");
+    wait_for_count(count).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn applications_resume_on_a_mirror_that_they_have_reached_early() -> anyhow::Result<()> {
     let (old, new) = tokio::try_join!(secure_cluster(16), secure_cluster(8))?;
     let tokens = set_up(&old).await?;

@@ -264,11 +264,15 @@ impl Client {
     async fn refresh_from(&self, first: Option<Arc<str>>) -> Result<Arc<RouteTable>, ClientError> {
         let started = Instant::now();
         let mut failure = None;
+        let mut successor = None;
         let mut addresses = self.shared.all_addresses(first);
         addresses
             .sort_by_cached_key(|it| self.shared.pools.get(it).ok().map(|it| it.health(started)));
         for authority in addresses {
             match self.fetch_ring(&authority, started + self.deadline).await {
+                Ok(document) if self.shared.is_successor(&authority, &document) => {
+                    successor = Some(document);
+                }
                 Ok(document) => match self.shared.install(document) {
                     Ok(routes) => return Ok(routes),
                     Err(error) => {
@@ -284,6 +288,12 @@ impl Client {
                 }
                 Err(error) => failure = Some(error),
             }
+        }
+
+        // No node of the known cluster is left, as after a restore at the same addresses.
+        if let Some(document) = successor {
+            tracing::warn!("the endpoints belong to a new cluster");
+            return Ok(self.shared.replace(document));
         }
         Err(failure.unwrap_or_else(|| ClientError::Unreachable {
             waited: started.elapsed(),
@@ -397,6 +407,22 @@ impl Shared {
         }
         *routes = Some(Arc::clone(&table));
         Ok(table)
+    }
+
+    /// Returns whether an endpoint has sent the ring of a cluster without any known node.
+    fn is_successor(&self, authority: &Arc<str>, document: &RingDocument) -> bool {
+        let is_endpoint = self.endpoints.iter().any(|endpoint| endpoint.authority() == authority);
+        let is_foreign = |routes: Arc<RouteTable>| {
+            let mut offered = document.directory.nodes.iter();
+            offered.all(|node| routes.nodes().iter().all(|known| known.id != node.id))
+        };
+        is_endpoint && self.routes().is_some_and(is_foreign)
+    }
+
+    fn replace(&self, document: RingDocument) -> Arc<RouteTable> {
+        let table = Arc::new(RouteTable::new(document));
+        *self.routes.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&table));
+        table
     }
 
     fn all_addresses(&self, first: Option<Arc<str>>) -> Vec<Arc<str>> {
