@@ -33,6 +33,13 @@ impl Installer<'_> {
     /// Fails if the list could not be installed. Changes nothing.
     pub async fn check(&self, client: &Client) -> Result<(), Error> {
         let Some(SavedList { list, .. }) = self.read().await? else { return Ok(()) };
+        if list.cluster_id != self.backup.manifest.cluster {
+            self.observer.note(&format!(
+                "warning: the newest tokens and limits are those of cluster {}, which was copied from \
+                 the backup's cluster; if that was a staging copy, check them",
+                list.cluster_id
+            ));
+        }
         let request = self.choice.request(list, true);
 
         let report = send(client, &request).await?;

@@ -80,7 +80,9 @@ impl Sink {
         let Some(file) = &self.file else { return Ok(()) };
         let path = file.finish()?;
         let keys = output::count(self.count, "key");
-        output::note(&format!("{keys} exported to {}", path.display()));
+        let earlier =
+            if file.resumed_after.is_some() { ", after those of the earlier attempt" } else { "" };
+        output::note(&format!("{keys} exported to {}{earlier}", path.display()));
 
         self.file = None;
         Ok(())
