@@ -68,7 +68,7 @@ mod tests {
                 let mut lines =
                     item.lines().skip_while(|line| !line.starts_with(char::is_lowercase));
                 let words: Vec<_> = lines.next().unwrap().split([' ', '(', '<']).collect();
-                let ["pub", keyword, name, ..] = words[..] else { continue };
+                let ["pub", keyword @ ("struct" | "enum"), name, ..] = words[..] else { continue };
 
                 let derives = item.split(")]").next().unwrap();
                 if !derives.contains("Deserialize") {
