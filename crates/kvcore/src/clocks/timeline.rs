@@ -202,7 +202,9 @@ impl Timeline {
     pub fn follow_votes(&mut self, votes: &Votes, now: Time) -> bool {
         let wall_ahead_ms = votes.correct(self.wall_ahead_ms());
         let error_ms = wall_ahead_ms - self.wall_ahead_ms();
-        if error_ms.unsigned_abs() <= u128::from(JITTER_MS) {
+        // Otherwise noise would restart the wait again and again, while the error drifts past the limit.
+        let hysteresis_ms = if self.disputed.is_some() { OFFSET_UNIT_MS } else { 0 };
+        if error_ms.abs() + hysteresis_ms <= i128::from(JITTER_MS) {
             self.disputed = None;
             self.offset.is_confirmed |= votes.are_decisive();
             if now.since(self.slewed_at) >= SLEW_INTERVAL {
@@ -240,4 +242,22 @@ impl Timeline {
 fn round_offset(ahead_ms: i128) -> i64 {
     let units = (ahead_ms + OFFSET_UNIT_MS / 2).div_euclid(OFFSET_UNIT_MS);
     i64::try_from(units * OFFSET_UNIT_MS).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn noise_around_the_limit_does_not_postpone_the_correction_of_drift() {
+        let start = Time::default();
+        let mut timeline = Timeline::new(TimelineId::default(), 0, WallOffset::default(), start);
+
+        for (tick, error_ms) in (0..=20).zip([-1050, -950].into_iter().cycle()) {
+            let now = start + tick * Duration::from_millis(100);
+            let has_stepped = timeline.follow_votes(&Votes::new(vec![error_ms], 1), now);
+            assert_eq!(has_stepped, tick == 20, "tick {tick}");
+        }
+        assert_eq!(timeline.offset_ms(), 1000);
+    }
 }
