@@ -102,6 +102,8 @@ pub struct Request {
     pub has_idempotency_key: bool,
     /// Whether an earlier attempt had an unknown outcome.
     in_doubt: bool,
+    /// Whether the client has failed over from an attempt that is still on its way.
+    pub(super) has_delayed_attempt: bool,
     /// The cluster's wall time when a node first received the request.
     first_received_ms: Option<u64>,
     /// `None` while the client does not know the time.
@@ -206,6 +208,7 @@ impl World {
             in_flight: false,
             has_idempotency_key,
             in_doubt: false,
+            has_delayed_attempt: false,
             first_received_ms: None,
             stamp: None,
             first_clocks: self.monotonic_clocks(),
@@ -498,7 +501,8 @@ impl World {
             self.after(wait, SimEvent::ClientRetries { request });
         } else {
             let request = &mut self.requests[attempt.request];
-            request.response = request.in_doubt.then_some(Response::Unknown);
+            let is_unknown = request.in_doubt || request.has_delayed_attempt;
+            request.response = is_unknown.then_some(Response::Unknown);
             self.finish(attempt.request);
         }
     }
@@ -518,7 +522,7 @@ impl World {
         if it.response.is_some() || self.clients[it.client].current_request != Some(request) {
             return;
         }
-        if it.in_flight || it.in_doubt {
+        if it.in_flight || it.in_doubt || it.has_delayed_attempt {
             it.response = Some(Response::Unknown);
             self.counters.outcomes_unknown += 1;
         }

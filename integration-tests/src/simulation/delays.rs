@@ -120,6 +120,7 @@ impl World {
         self.delays.last_arrival = self.delays.last_arrival.max(self.now + delay);
         self.after(delay, SimEvent::DelayedRequestArrives { node, attempt });
         if fails_over {
+            self.requests[attempt.request].has_delayed_attempt = true;
             let node = (node + 1) % self.nodes.len();
             self.after(MILLIS, SimEvent::RequestArrives { node, attempt });
         }
