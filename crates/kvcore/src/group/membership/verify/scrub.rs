@@ -20,6 +20,8 @@ use crate::storage::Comparison;
 
 /// The pause before a scrub is requested or attempted again.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// A comparison that is dated further ahead of the partition's wall time counts as never made.
+const STEP_BACK_MS_MAX: u64 = 60_000;
 
 impl Verifier {
     /// Asks the leader for a scrub if this follower's data needs a comparison.
@@ -111,6 +113,9 @@ impl Verifier {
     /// Returns the last comparison of all replicas that this replica has a record of.
     pub fn compared(&self, raft: &RaftGroup) -> Comparison {
         let compared = self.recorded(raft);
-        Comparison { at_ms: compared.at_ms.max(self.scrubbed_ms), ..compared }
+        // After the clocks were set back, a later time would pass for every scrub until then.
+        let latest_ms = raft.log().progress.state.wall_ms().saturating_add(STEP_BACK_MS_MAX);
+        let at_ms = if compared.at_ms <= latest_ms { compared.at_ms } else { 0 };
+        Comparison { at_ms: at_ms.max(self.scrubbed_ms), ..compared }
     }
 }
