@@ -24,6 +24,7 @@ mod backup_points;
 mod batches;
 mod blocked_repairs;
 mod bootstrap;
+mod bulk_counts;
 mod bulk_delete;
 mod busy_drain;
 mod busy_moves;
