@@ -268,6 +268,10 @@ impl Level {
     pub const PORTABLE_ACCESS: Self = Self(19);
     /// A partition that may have lost writes raises its versions above theirs.
     pub const RAISED_VERSIONS: Self = Self(19);
+    /// An atomic read or write can have [`Limits::ATOMIC_KEYS_MAX`] keys.
+    ///
+    /// [`Limits::ATOMIC_KEYS_MAX`]: crate::partition::Limits::ATOMIC_KEYS_MAX
+    pub const LARGE_ATOMIC_REQUESTS: Self = Self(19);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::VERDICTS;
