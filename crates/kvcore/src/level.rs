@@ -273,12 +273,20 @@ impl Level {
     /// [`Limits::ATOMIC_KEYS_MAX`]: crate::partition::Limits::ATOMIC_KEYS_MAX
     pub const LARGE_ATOMIC_REQUESTS: Self = Self(19);
 
+    /// The level of the last release. A node sends and stores nothing older.
+    pub const FLOOR: Self = Self(18);
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::VERDICTS;
 
     #[must_use]
     pub const fn get(self) -> u8 {
         self.0
+    }
+
+    /// Returns the level at which a node works while the replicated level is this one.
+    #[must_use]
+    pub fn or_floor(self) -> Self {
+        self.max(Self::FLOOR)
     }
 }
 

@@ -5,6 +5,7 @@
 
 pub mod bootstrap;
 pub mod eviction;
+pub mod floor;
 pub mod hold_budget;
 pub mod links;
 pub mod maintenance;
