@@ -247,10 +247,6 @@ fn write_requests() -> io::Result<()> {
         PeerRequest::AcceptBootstrap(state()),
         PeerRequest::Register(registration),
         PeerRequest::Cluster(ClusterCommand::Scrub { at_ms: 1 }),
-        PeerRequest::Scan {
-            partitions: vec![partition],
-            range: range.to_forward().expect("it has no upper bound"),
-        },
         PeerRequest::ScanRange {
             partitions: vec![partition],
             range: KeyRange { before: Some(Bytes::from_static(b"kz")), reverse: true, ..range },

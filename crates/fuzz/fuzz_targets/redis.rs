@@ -5,7 +5,6 @@
 use std::cell::RefCell;
 
 use bytes::{Bytes, BytesMut};
-use kvcore::Level;
 use kvcore::partition::{Command, PartitionState, Record, RecordMap, Records};
 use kvlua::Lua;
 use kvredis::call::Control;
@@ -19,7 +18,7 @@ use libfuzzer_sys::fuzz_target;
 const VALUE_BYTES_MAX: usize = 1 << 10;
 const NOW_MS: u64 = 1_700_000_000_000;
 const CONTEXT: Context =
-    Context { now_ms: NOW_MS, value_bytes_max: VALUE_BYTES_MAX, level: Level::NEWEST };
+    Context { now_ms: NOW_MS, value_bytes_max: VALUE_BYTES_MAX };
 
 thread_local!(static LUA: RefCell<Lua> = RefCell::new(Lua::new().expect("an interpreter")));
 

@@ -64,7 +64,7 @@ pub enum HashRead {
         /// Whether the values are returned too.
         with_values: bool,
     },
-    /// `HSCAN` with `NOVALUES`. Since feature level 18.
+    /// `HSCAN` with `NOVALUES`.
     ScanFields(Option<Bytes>),
 }
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvcore::Level;
 use kvcore::partition::Condition;
 use placement::{key_tag, share_tag};
 
@@ -16,7 +15,7 @@ use crate::transaction::{Scope, Step, Transaction};
 /// The policy for commands and transactions whose keys have different tags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CrossTag {
-    /// They are atomic. Until the cluster supports transactions, they are rejected.
+    /// They are atomic.
     #[default]
     Atomic,
     /// Those that must be atomic fail with `CROSSSLOT`.
@@ -26,12 +25,6 @@ pub enum CrossTag {
 }
 
 impl CrossTag {
-    /// Whether keys with different tags change atomically in a cluster at this feature level.
-    #[must_use]
-    pub fn is_atomic(self, level: Level) -> bool {
-        self == Self::Atomic && level >= Level::TRANSACTIONS
-    }
-
     /// Returns the error for keys that cannot be split by tag.
     #[must_use]
     pub fn cross_slot_error() -> Reply {
@@ -43,12 +36,12 @@ impl CrossTag {
     /// # Errors
     /// `CROSSSLOT`, with advice.
     pub fn require_split(self) -> Result<(), Reply> {
-        let advice = match self {
-            Self::Split => return Ok(()),
-            Self::Reject => "start the node with --redis-cross-tag split or atomic",
-            Self::Atomic => "run `kvctl upgrade finish`",
-        };
+        if self == Self::Split {
+            return Ok(());
+        }
+
         let error = strings::CROSS_SLOT;
+        let advice = "start the node with --redis-cross-tag split or atomic";
         Err(Reply::Error(format!("{error}: give the keys the same {{tag}}, or {advice}")))
     }
 }
@@ -96,8 +89,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Splits queued commands by tag, unless they can be atomic at the cluster's `level`. The steps
-    /// of each part keep their order.
+    /// Splits queued commands by tag, unless they are atomic across tags. The steps of each part
+    /// keep their order.
     ///
     /// # Errors
     /// `CROSSSLOT`, if there are several tags and the transaction cannot be split.
@@ -105,10 +98,9 @@ impl Plan {
         queued: Vec<Queued>,
         watched: Vec<(Bytes, Condition)>,
         cross_tag: CrossTag,
-        level: Level,
     ) -> Result<Self, Reply> {
         let mut plan = Self::default();
-        if cross_tag.is_atomic(level) && !has_one_tag(&queued, &watched) {
+        if cross_tag == CrossTag::Atomic && !has_one_tag(&queued, &watched) {
             plan.scope = Scope::AnyKeys;
         }
 

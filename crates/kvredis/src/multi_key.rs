@@ -1,7 +1,6 @@
 //! Splits multi-key commands, such as `MGET` and `DEL`, into atomic parts.
 
 use bytes::Bytes;
-use kvcore::Level;
 use kvcore::partition::{Action, Condition, Limits, Record, Write, WriteResult};
 use placement::{key_tag, share_tag};
 use serde::{Deserialize, Serialize};
@@ -65,11 +64,10 @@ impl Part {
 }
 
 /// Splits the operations of a command into one part per tag. If a tag has more keys than an atomic
-/// batch allows, or the cluster's `level` is too low, each of its keys is a separate part.
+/// batch allows, each of its keys is a separate part.
 #[must_use]
-pub fn split(operations: &[Operation], level: Level) -> Vec<Part> {
-    let keys_max = if level >= Level::MULTI_KEY_COMMANDS { Limits::BATCH_MAX } else { 1 };
-    split_by(operations, keys_max, |key| key_tag(key).unwrap_or(key))
+pub fn split(operations: &[Operation]) -> Vec<Part> {
+    split_by(operations, Limits::BATCH_MAX, |key| key_tag(key).unwrap_or(key))
 }
 
 /// Puts the keys of a command into one part, which needs a transaction. Returns `None` if they share
@@ -157,10 +155,10 @@ impl Kind {
 mod tests {
     use super::*;
 
-    fn positions(kind: &OperationKind, keys: &str, level: Level) -> Vec<Vec<Vec<usize>>> {
+    fn positions(kind: &OperationKind, keys: &str) -> Vec<Vec<Vec<usize>>> {
         let operation = |key: &str| Operation { key: key.to_owned().into(), kind: kind.clone() };
         let operations: Vec<_> = keys.split(' ').map(operation).collect();
-        split(&operations, level).into_iter().map(|part| part.positions).collect()
+        split(&operations).into_iter().map(|part| part.positions).collect()
     }
 
     #[test]
@@ -168,11 +166,11 @@ mod tests {
         let keys = "{a}2 b {a}1 {a}2 b a";
         let exists = OperationKind::Lookup(Lookup::Exists);
         assert_eq!(
-            positions(&exists, keys, Level::NEWEST),
+            positions(&exists, keys),
             [vec![vec![5], vec![2], vec![0, 3]], vec![vec![1, 4]]]
         );
         assert_eq!(
-            positions(&OperationKind::Delete, keys, Level::NEWEST),
+            positions(&OperationKind::Delete, keys),
             [vec![vec![5], vec![2], vec![0]], vec![vec![1]]]
         );
     }
@@ -190,14 +188,13 @@ mod tests {
     }
 
     #[test]
-    fn each_key_is_a_part_beyond_the_limits_and_in_an_older_cluster() {
+    fn each_key_is_a_part_beyond_the_limits() {
         let keys = |count| (0..count).map(|it| format!("{{t}}{it}")).collect::<Vec<_>>().join(" ");
-        let parts = |keys: &str, level| positions(&OperationKind::Delete, keys, level).len();
+        let parts = |keys: &str| positions(&OperationKind::Delete, keys).len();
         let most = keys(Limits::BATCH_MAX);
-        assert_eq!(parts(&format!("{most} {most}"), Level::NEWEST), 1);
-        assert_eq!(parts(&keys(Limits::BATCH_MAX + 1), Level::NEWEST), Limits::BATCH_MAX + 1);
-        assert_eq!(parts(&keys(3), Level::SHARDS), 3);
+        assert_eq!(parts(&format!("{most} {most}")), 1);
+        assert_eq!(parts(&keys(Limits::BATCH_MAX + 1)), Limits::BATCH_MAX + 1);
         let too_long = format!("{{t}}{}", "x".repeat(Limits::KEY_BYTES_MAX));
-        assert_eq!(parts(&format!("{} {too_long}", keys(3)), Level::NEWEST), 2);
+        assert_eq!(parts(&format!("{} {too_long}", keys(3))), 2);
     }
 }

@@ -12,10 +12,10 @@ mod partial;
 mod properties;
 
 use bytes::Bytes;
+use kvcore::Version;
 use kvcore::partition::{
     Action, Command, Condition, Lifetime, Record, StoredResult, Write, WriteOutcome, WriteResult,
 };
-use kvcore::{Level, Version};
 
 use crate::hash::{self, Hash, HashRead, HashWrite, is_hash};
 use crate::number::Float;
@@ -32,8 +32,6 @@ pub struct Context {
     /// The current time, in Unix milliseconds.
     pub now_ms: u64,
     pub value_bytes_max: usize,
-    /// The cluster's feature level.
-    pub level: Level,
 }
 
 /// The result of an operation's previous effect.
@@ -221,10 +219,7 @@ impl Operation {
         let record = record.as_ref();
         let unchanged = record.map_or(Condition::Absent, |it| Condition::Version(it.version));
         // A `touch` over HTTP changes the expiry, but keeps the version.
-        let untouched = match context.level >= Level::REDIS_TRANSACTIONS {
-            true => Condition::unchanged_since(record.map(Record::head)),
-            false => unchanged,
-        };
+        let untouched = Condition::unchanged_since(record.map(Record::head));
         let expires_at_ms = record.and_then(|record| record.expires_at_ms);
         let needs_string = self.writes_string() || matches!(self.kind, OperationKind::Increment(_));
         if needs_string && record.is_some_and(is_hash) {

@@ -78,7 +78,7 @@ pub enum Verdict {
     /// The transaction has no anchor and uses this key. Run it again with the key as its anchor.
     NeedsAnchor(Bytes),
     /// Transactions on other tags keep changing the keys, so nothing was changed. Run the transaction
-    /// again with locks. Since feature level 15.
+    /// again with locks.
     Contended,
 }
 

@@ -203,7 +203,7 @@ impl World {
         let gates = &node.process.as_ref().expect("tasks end with their process").gates;
         let tables = node.disk.visible();
 
-        let mut found = EventsFound { confirmations: Some(Vec::new()), ..EventsFound::default() };
+        let mut found = EventsFound::default();
         for cursor in cursors {
             let EventCursor { partition, after, kept_since, seen } = *cursor;
             let group = GroupId::of_partition(partition);

@@ -198,16 +198,14 @@ impl PeerService for PeerHandler {
             PeerRequest::KeepEvents { partition, is_for_backup } => {
                 self.respond_async(responder, async move |store| {
                     let kept = store.keep_events(partition, is_for_backup, deadline).await;
-                    to_response(kept, PeerResponse::from)
+                    to_response(kept, PeerResponse::Retention)
                 })
             }
             PeerRequest::Events { cursors, prefixes } => {
                 self.respond_async(responder, async move |store| {
                     let wait_until =
                         deadline.checked_sub(events::RESPONSE_MARGIN).unwrap_or(deadline);
-                    let mut found = store.events(cursors, prefixes, wait_until).await;
-                    found.confirmations.take_if(|_| !store.has_level(Level::WATCH_FRESHNESS));
-                    found.into()
+                    store.events(cursors, prefixes, wait_until).await.into()
                 })
             }
             PeerRequest::FindLeaders { partitions } => {

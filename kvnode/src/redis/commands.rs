@@ -4,8 +4,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use kvcore::Level;
-use kvredis::operation::OperationKind;
+use kvredis::multi::CrossTag;
 use kvredis::transaction::Step;
 use kvredis::{Call, Database, Operation, Origin, Reply};
 
@@ -37,14 +36,7 @@ impl RedisServer {
     /// Parses a request, resolving relative expiry times against the node's clock.
     pub(super) fn parse(&self, words: &[Bytes], database: Database) -> Result<Call, Reply> {
         let now_ms = self.frontend.service().clock_ms();
-        let call = kvredis::parse(words, Origin { now_ms, database })?;
-
-        if let Call::Key(operation) = &call
-            && operation.since() > Level::INITIAL
-        {
-            self.require_level(operation.since())?;
-        }
-        Ok(call)
+        kvredis::parse(words, Origin { now_ms, database })
     }
 
     /// Returns the deadline of a command that starts now.
@@ -52,17 +44,9 @@ impl RedisServer {
         Instant::now() + self.frontend.limits().redis_timeout()
     }
 
-    /// Checks that all nodes can execute a command of this feature level.
-    pub(super) fn require_level(&self, level: Level) -> Result<(), Reply> {
-        self.frontend.require_level(level, "this command").map_err(|error| {
-            Reply::unsupported(format_args!("{}; run `kvctl upgrade finish`", error.detail))
-        })
-    }
-
     /// Whether commands and transactions on keys with different tags are atomic.
     pub(super) fn is_atomic_across_tags(&self) -> bool {
-        let level = self.frontend.service().views().with(|view| view.map(|view| view.state.level));
-        self.options.cross_tag.is_atomic(level.unwrap_or_default())
+        self.options.cross_tag == CrossTag::Atomic
     }
 }
 
@@ -82,10 +66,7 @@ impl Transactions<'_> {
         if operation.writes() && operation.reads() && !has_reply_memory() {
             return Err(no_reply_memory());
         }
-        // Below the feature level that introduces transactions, hashes cannot exist, so string
-        // commands need no type check.
-        let is_hash_write = matches!(operation.kind, OperationKind::WriteHash(_));
-        if is_hash_write || (operation.writes_by_type() && self.require_level().is_ok()) {
+        if operation.writes_by_type() {
             return Box::pin(self.run_one(Call::Key(operation), step)).await;
         }
         self.keys().execute_one(operation).await

@@ -7,7 +7,6 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use kvapi::batch::ATOMIC_BYTES_MAX;
-use kvcore::Level;
 use kvcore::partition::{Command, Limits, Record, Write, WriteOutcome};
 use kvcore::transaction::Transaction;
 use kvredis::call::MultiSet;
@@ -58,22 +57,16 @@ impl<'a> Keys<'a> {
 
     pub fn context(&self) -> Context {
         let now_ms = self.frontend.service().clock_ms();
-        let level = self.frontend.service().views().with(|view| view.map(|view| view.state.level));
         let value_bytes_max = self.frontend.limits().value_bytes_max;
-        Context { now_ms, value_bytes_max, level: level.unwrap_or_default() }
+        Context { now_ms, value_bytes_max }
     }
 
-    /// Checks the caller's permissions, and that the cluster's feature level supports the Redis
-    /// protocol.
+    /// Checks the caller's permissions.
     pub fn require<'b>(
         &self,
         needs: impl IntoIterator<Item = Permission<'b>>,
     ) -> Result<(), Reply> {
-        let level = self.frontend.require_level(Level::REDIS_PROTOCOL, "the Redis protocol");
-        let mut needs = needs.into_iter();
-        level
-            .and_then(|()| needs.try_for_each(|need| self.caller.require(need)))
-            .map_err(api_error_reply)
+        needs.into_iter().try_for_each(|need| self.caller.require(need)).map_err(api_error_reply)
     }
 
     /// Checks the caller's access to an operation's key.
@@ -176,8 +169,7 @@ impl<'a> Keys<'a> {
         Ok(served.map_err(|error| request_error_reply(self.frontend, error))?.value)
     }
 
-    /// Applies writes atomically, without checking the caller's access. Keys with different tags need
-    /// feature level 15.
+    /// Applies writes atomically, without checking the caller's access.
     pub async fn write_atomically(&self, writes: Vec<Write>) -> Result<WriteOutcome, Reply> {
         if writes.windows(2).all(|pair| share_tag(&pair[0].key, &pair[1].key)) {
             return self.write(Command::Batch(writes)).await;
@@ -240,7 +232,7 @@ impl<'a> Keys<'a> {
         cross_tag: CrossTag,
     ) -> Result<Reply, Reply> {
         self.require(multi_set.pairs.iter().map(|(key, _)| Permission::Write(key)))?;
-        if cross_tag.is_atomic(self.context().level) {
+        if cross_tag == CrossTag::Atomic {
             let checked = multi_set.pairs.iter().try_for_each(|(key, _)| check_key(key));
             checked.map_err(|error| request_error_reply(self.frontend, error))?;
             return self.batch(multi_set).await;

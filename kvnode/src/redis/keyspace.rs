@@ -6,7 +6,6 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvapi::claim::is_marker;
 use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX, ScanOrder};
-use kvcore::Level;
 use kvcore::listing::KeyRange;
 use kvredis::info::KeyCounts;
 use kvredis::operation::OperationKind;
@@ -149,7 +148,7 @@ impl Keyspace<'_> {
             keys_max,
             bytes_max: PAGE_BYTES_MAX,
             keys_only,
-            ignores_versions: self.keys.context().level >= Level::SCANS_WITHOUT_VERSIONS,
+            ignores_versions: true,
             ..KeyRange::default()
         };
         let order = ScanOrder::Partition;
@@ -195,7 +194,6 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
         frontend.admit(caller, Cost::of_listing(PAGE_KEYS_MAX, 1), Instant::now(), deadline);
     let ticket = admitted.await.map_err(api_error_reply)?;
 
-    let ignores_versions = keys.context().level >= Level::SCANS_WITHOUT_VERSIONS;
     let mut counts = KeyCounts::default();
     for prefix in prefixes {
         let keys_max = PAGE_KEYS_MAX;
@@ -205,7 +203,7 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
             keys_max,
             bytes_max,
             keys_only: true,
-            ignores_versions,
+            ignores_versions: true,
             ..KeyRange::default()
         };
         loop {

@@ -203,7 +203,6 @@ impl Commands<'_> {
     }
 
     async fn watch(&mut self, keys: Vec<Bytes>) -> Result<(), Reply> {
-        self.transactions().require_level()?;
         self.keys().require(keys.iter().map(|key| Permission::Read(key)))?;
         for key in keys {
             if self.session.multi.watched.contains_key(&key) {
@@ -237,7 +236,6 @@ impl Commands<'_> {
         }
 
         let transactions = self.transactions();
-        transactions.require_level()?;
         if has_lost_watch {
             return Ok(Reply::NullArray);
         }
@@ -250,9 +248,8 @@ impl Commands<'_> {
         }
         transactions.admit(commands.iter().filter_map(|queued| queued.call.as_ref().ok()))?;
         let cross_tag = self.server.options.cross_tag;
-        let level = self.keys().context().level;
         let Plan { parts, scope, slots, .. } =
-            Plan::new(commands, watched.into_iter().collect(), cross_tag, level)?;
+            Plan::new(commands, watched.into_iter().collect(), cross_tag)?;
         let Some(mut replies) = transactions.run_all(parts, scope).await? else {
             return Ok(Reply::NullArray);
         };

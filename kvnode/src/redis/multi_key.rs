@@ -45,7 +45,7 @@ impl MultiKey<'_> {
                 reply => return reply,
             }
         }
-        let parts = split(&operations, self.keys.context().level);
+        let parts = split(&operations);
         self.run_parts((&operations, combine), parts, quotas, reserved).await
     }
 

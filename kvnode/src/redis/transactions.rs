@@ -4,7 +4,6 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use kvcore::Level;
 use kvredis::call::ScriptCall;
 use kvredis::multi::CrossTag;
 use kvredis::script::no_script;
@@ -31,11 +30,6 @@ pub struct Transactions<'a> {
 impl<'a> Transactions<'a> {
     pub fn keys(self) -> Keys<'a> {
         Keys::until(&self.server.frontend, self.caller, self.ticket, self.deadline)
-    }
-
-    /// Checks that all nodes can run transactions.
-    pub fn require_level(self) -> Result<(), Reply> {
-        self.server.require_level(Level::REDIS_TRANSACTIONS)
     }
 
     /// Checks the keys that a call names, and the caller's access to them. The leader checks the
@@ -90,7 +84,6 @@ impl<'a> Transactions<'a> {
 
     /// Runs one command as a transaction.
     pub async fn run_one(self, call: Call, mut step: Step) -> Result<Reply, Reply> {
-        self.require_level()?;
         self.check(&call)?;
         let scope = if call.has_one_tag() { Scope::OneTag } else { Scope::AnyKeys };
         if scope == Scope::AnyKeys && !self.server.is_atomic_across_tags() {
@@ -181,7 +174,6 @@ impl<'a> Transactions<'a> {
     pub async fn scripts(self, call: ScriptCall) -> Result<Reply, Reply> {
         /// Each digest that is not cached on this node costs a request to every node.
         const DIGESTS_MAX: usize = 100;
-        self.require_level()?;
         let scripts = &self.server.transactions;
         match call {
             ScriptCall::Load(script) => {

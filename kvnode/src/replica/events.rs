@@ -30,7 +30,7 @@ use crate::runtime::memory::Purpose;
 /// How long events are retained after a watch has requested them.
 const WATCH_RETENTION_MS: u64 = 15 * 60 * 1000;
 /// The same for a continuous backup, whose events keep to a byte budget. Losing them costs a new base.
-const BACKUP_RETENTION_MS: u64 = 24 * 3600 * 1000;
+pub(crate) const BACKUP_RETENTION_MS: u64 = 24 * 3600 * 1000;
 /// A request with less time is no long poll, so its prefixes do not count as watched.
 const WAIT_MIN: Duration = Duration::from_millis(20);
 /// Maximum events per partition in one page.
@@ -106,24 +106,20 @@ impl LocalStore {
         deadline: Instant,
     ) -> Result<Retention, Rejection> {
         let (reply, receiver) = ReplyTo::task(None);
-        let millis = if is_for_backup { self.backup_retention_ms() } else { WATCH_RETENTION_MS };
-        let with_touches = self.has_level(Level::TOUCH_EVENTS);
-        let bytes_max = match is_for_backup && self.has_level(Level::CONTINUOUS_BACKUPS) {
+        let millis = if is_for_backup { BACKUP_RETENTION_MS } else { WATCH_RETENTION_MS };
+        let bytes_max = match is_for_backup {
             true => self.core.cuts().event_budget(self.groups.load().local().count()),
             false => 0,
         };
 
-        self.core.write(partition, Command::KeepEvents { millis, with_touches, bytes_max }, reply);
+        let command = Command::KeepEvents { millis, with_touches: true, bytes_max };
+        self.core.write(partition, command, reply);
         let retention = match self.wait_for_reply(receiver, deadline).await? {
             (kvcore::Reply::Written(outcome), _) => {
                 Retention::of(outcome).ok_or(Rejection::OutcomeUnknown)?
             }
             (reply, _) => return Err(reply.into_rejection()),
         };
-
-        if !self.has_level(Level::LOG_COMPARISON) {
-            return Ok(retention);
-        }
 
         let database = self.database.clone();
         let read = move || database.read_point().replica(GroupId::of_partition(partition));
@@ -136,11 +132,6 @@ impl LocalStore {
             replica.ok_or(Rejection::NoReplica { epoch: self.view.epoch() })?;
         let log = AppliedLog { last: progress.applied, term_ranges: record.term_ranges };
         Ok(Retention { log: Some(log), ..retention })
-    }
-
-    /// Returns how long a partition records its changes after a continuous backup has read them.
-    pub fn backup_retention_ms(&self) -> u64 {
-        if self.has_level(Level::LONG_RECORDING) { BACKUP_RETENTION_MS } else { WATCH_RETENTION_MS }
     }
 
     /// Whether the cluster has reached a feature level.
@@ -207,8 +198,7 @@ impl LocalStore {
         let confirmation = |(cursor, time): (&EventCursor, Option<Time>)| {
             Confirmation::new(cursor.partition, time?, arrived_at)
         };
-        found.confirmations =
-            Some(cursors.iter().zip(complete_at).filter_map(confirmation).collect());
+        found.confirmations = cursors.iter().zip(complete_at).filter_map(confirmation).collect();
 
         // Report the applied index of partitions without events, so that the next request skips
         // those entries.
@@ -335,9 +325,7 @@ impl LocalStore {
                     } else {
                         found.updates.push(PartitionUpdate { partition, events, through, seen });
                     }
-                    if self.has_level(Level::LOG_COMPARISON) {
-                        found.anchors.insert(partition, anchor);
-                    }
+                    found.anchors.insert(partition, anchor);
                 }
                 Ok(Found::Truncated) => found.truncated.push(partition),
                 Err(error) => {

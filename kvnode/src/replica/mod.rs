@@ -3,7 +3,7 @@
 
 mod counters;
 mod cursors;
-mod events;
+pub(crate) mod events;
 mod follower_reads;
 mod hold_budget;
 mod hung_reads;

@@ -51,7 +51,7 @@ impl Runtime for LocalStore {
     }
 
     fn level(&self) -> Level {
-        self.view.with(|view| view.map_or(Level::INITIAL, |view| view.state.level))
+        self.view.with(|view| view.map_or(Level::FLOOR, |view| view.state.level.or_floor()))
     }
 
     fn faults(&self) -> Faults {

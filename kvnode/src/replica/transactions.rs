@@ -25,7 +25,7 @@ use kvcore::partition::transaction::{Failure, TransactionId, TransactionOutcome}
 use kvcore::partition::{Command, Record, StoredResult, Write, WriteOutcome, WriteResult};
 use kvcore::read_gate::ReadTicket;
 use kvcore::transaction::serve;
-use kvcore::{Level, Rejection, Reply};
+use kvcore::{Rejection, Reply};
 use kvredis::Context;
 use kvredis::multi::tag_of;
 use kvredis::transaction::{NotRun, Round, RunResult, Transaction, Unreadable, Verdict};
@@ -172,7 +172,7 @@ impl LocalStore {
                 waiting.conflicts.push(Arc::clone(&keys));
             }
             match &committed {
-                Ok(false) if self.is_contended(&waiting) => {
+                Ok(false) if waiting.is_contended() => {
                     waiting.respond(Ok(Verdict::Contended));
                 }
                 Ok(true) => waiting.respond(Ok(verdict)),
@@ -278,15 +278,7 @@ impl LocalStore {
     }
 
     fn context(&self) -> Context {
-        Context {
-            now_ms: self.clock.unix_ms(clock::now()),
-            value_bytes_max: self.value_bytes_max,
-            level: self.view.with(|view| {
-                view.map_or(Level::REDIS_TRANSACTIONS, |view| {
-                    view.state.level.max(Level::REDIS_TRANSACTIONS)
-                })
-            }),
-        }
+        Context { now_ms: self.clock.unix_ms(clock::now()), value_bytes_max: self.value_bytes_max }
     }
 
     /// Performs a linearizable read from a blocking thread.

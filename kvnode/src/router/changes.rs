@@ -27,6 +27,7 @@ use super::contents::WantedChanges;
 use super::events::KeepEvents;
 use super::{RequestOptions, Router};
 use crate::core_handle::space_lease::SpaceLease;
+use crate::replica::events::BACKUP_RETENTION_MS;
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::runtime::fatal::AbortOnPanic;
@@ -121,7 +122,7 @@ impl Router {
         mut partitions: BTreeSet<PartitionId>,
     ) -> Result<BTreeSet<PartitionId>, RequestError> {
         let database = self.store.database.clone();
-        let until_ms = self.clock_ms() + self.store.backup_retention_ms() - RENEWAL_INTERVAL_MS;
+        let until_ms = self.clock_ms() + BACKUP_RETENTION_MS - RENEWAL_INTERVAL_MS;
 
         let is_due = move |state: PartitionState| {
             !state.events.have_touches() || state.offset.to_wall(state.events.end_ms()) < until_ms

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use kvcore::partition::{Prefixes, Record};
 use kvcore::routing::Policy;
 use kvcore::watch::events::{EventCursor, EventsFound, Probe, RESPONSE_MARGIN, Retention};
-use kvcore::{GroupId, Level, Rejection};
+use kvcore::{GroupId, Rejection};
 use placement::{NodeId, PartitionId};
 use rand::seq::SliceRandom;
 use tokio::time::timeout_at;
@@ -47,9 +47,6 @@ impl Request for KeepEvents {
 
     fn from_peer(response: PeerResponse) -> Result<Retention, Rejection> {
         match response {
-            PeerResponse::Written(outcome) => {
-                Retention::of(outcome).ok_or(Rejection::OutcomeUnknown)
-            }
             PeerResponse::Retention(kept) => Ok(kept),
             other => Err(other.into_rejection()),
         }
@@ -93,12 +90,8 @@ impl Router {
             wait_until + RESPONSE_MARGIN,
         );
         match timeout_at((wait_until + grace).into(), call).await {
-            Ok(Ok(PeerResponse::Events(found))) => found,
-            Ok(Ok(PeerResponse::AnchoredEvents(found, anchors))) => {
-                EventsFound { anchors, ..found }
-            }
             Ok(Ok(PeerResponse::ConfirmedEvents(found, anchors, confirmations))) => {
-                EventsFound { anchors, confirmations: Some(confirmations), ..found }
+                EventsFound { anchors, confirmations, ..found }
             }
             Ok(Ok(_) | Err(_)) | Err(_) => EventsFound { unserved, ..EventsFound::default() },
         }
@@ -116,8 +109,7 @@ impl Router {
         partitions: Vec<PartitionId>,
         deadline: Instant,
     ) -> Vec<PartitionId> {
-        let view = self.view().filter(|view| view.state.level >= Level::WATCH_FRESHNESS);
-        let Some(view) = view else { return Vec::new() };
+        let Some(view) = self.view() else { return Vec::new() };
         let failing = self.peers.failing_for();
         let mut peers: Vec<NodeId> = view.state.nodes.keys().copied().collect();
         peers.retain(|node| *node != self.node.id());

@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use kvcore::GroupId;
 use kvcore::cluster::Health;
 use kvcore::routing::reads::Reader;
 use kvcore::routing::shared;
 use kvcore::transaction::serve;
 use kvcore::watch::events::LEADER_SEARCHES_MAX;
-use kvcore::{GroupId, Level};
 use parking_lot::RwLock;
 use placement::{NodeId, PartitionId};
 use tokio::time::{sleep, timeout_at};
@@ -228,14 +228,6 @@ impl Router {
         partition: PartitionId,
         timeout: Duration,
     ) -> bool {
-        // Nodes below feature level 4 cannot be probed.
-        if self
-            .node
-            .view()
-            .with(|view| view.is_none_or(|view| view.state.level < Level::FOLLOWER_READS))
-        {
-            return true;
-        }
         let deadline = Instant::now() + self.node.view().scaled(timeout);
         match node == self.node.id() {
             true => serve::begin_read(&self.store, partition, deadline).await.is_ok(),

@@ -5,7 +5,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use kvcore::partition::Record;
 use kvcore::routing::Policy;
-use kvcore::{GroupId, Level, Rejection};
+use kvcore::{GroupId, Rejection};
 use kvredis::Reply;
 use kvredis::operation::PartialRead;
 use placement::PartitionId;
@@ -98,7 +98,7 @@ impl Router {
         check_key(&key)?;
         let partition = self.partition_of(&key)?;
 
-        if self.is_cheap_to_read(partition, &key) || !self.store.has_level(Level::PARTIAL_VALUES) {
+        if self.is_cheap_to_read(partition, &key) {
             let served = self.read(key, Consistency::Linearizable, options).await?;
             return Ok(served.into_excerpt());
         }
@@ -126,7 +126,7 @@ impl Router {
         check_key(&key)?;
         let partition = self.partition_of(&key)?;
 
-        if self.is_cheap_to_read(partition, &key) || !self.store.has_level(Level::PARTIAL_VALUES) {
+        if self.is_cheap_to_read(partition, &key) {
             let record = self.read(key, Consistency::Linearizable, options).await?.value;
             return Ok(read.reply(record.as_ref(), self.clock_ms()));
         }

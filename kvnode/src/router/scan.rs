@@ -357,10 +357,7 @@ impl Router {
         let response = if node == self.node.id() {
             Ok(self.store.scan(partitions, &range, deadline).await)
         } else {
-            let request = match range.to_forward() {
-                Some(range) => PeerRequest::Scan { partitions, range },
-                None => PeerRequest::ScanRange { partitions, range },
-            };
+            let request = PeerRequest::ScanRange { partitions, range };
             self.peers.call(node, request, deadline).await.map(|response| match response {
                 PeerResponse::Scanned(result) => Ok(result),
                 other => Err(other.into_rejection()),

@@ -12,7 +12,7 @@ use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, Cluster};
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::Runtime;
 use kvcore::transaction::serve;
-use kvcore::{GroupId, Level, Rejection};
+use kvcore::{GroupId, Rejection};
 use placement::{NodeId, PartitionId};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -118,10 +118,6 @@ impl Router {
         deadline: Instant,
     ) -> Vec<Option<SnapshotResponse>> {
         let mut responses = vec![None; requests.len()];
-        if self.level() < Level::NONBLOCKING_READS {
-            return responses;
-        }
-
         let _working = self.ticket.working();
         let read = |(node, indexes): (NodeId, Vec<usize>)| {
             let batch = indexes.iter().map(|index| requests[*index].clone()).collect();

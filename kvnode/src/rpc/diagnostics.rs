@@ -1,4 +1,4 @@
-//! What operators ask each node when they look for a cause, and what the quotas' sampler asks. Since feature level 17.
+//! What operators ask each node when they look for a cause, and what the quotas' sampler asks.
 
 use bytes::Bytes;
 use kvcore::decisions::quota_sampling::WrittenBytes;
@@ -22,9 +22,8 @@ pub enum DiagnosticQuery {
         query: UsageQuery,
         partitions: Vec<PartitionId>,
     },
-    /// Since feature level 18.
     QuotaWrites,
-    /// Add up the keys with a prefix in these local replicas. Since feature level 18.
+    /// Add up the keys with a prefix in these local replicas.
     QuotaSample {
         prefix: Bytes,
         partitions: Vec<PartitionId>,

@@ -23,7 +23,7 @@ use kvcore::stamp::Stamp;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::serve::rounds::Confirmations;
 use kvcore::watch::events::{Confirmation, EventCursor, EventsFound, Retention};
-use kvcore::{ClusterId, GroupId, Level, LogIndex, Overload, Rejection, Revision, SnapshotId};
+use kvcore::{ClusterId, GroupId, Level, LogIndex, Rejection, Revision, SnapshotId};
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
 use kvredis::operation::PartialRead;
@@ -95,64 +95,58 @@ pub enum PeerRequest {
     /// Return the newest feature level that the receiver supports. A node that rejects this request
     /// as malformed supports only level 1.
     SupportedLevel,
-    /// Recover group 0, which has lost its majority, from the receiver's replica alone. Since
-    /// feature level 2.
+    /// Recover group 0, which has lost its majority, from the receiver's replica alone.
     RecoverGroup0 {
         /// The nodes that the recovery evicts.
         evicted: BTreeSet<NodeId>,
     },
-    /// Replace the receiver's replicas of these partitions with data from other nodes. Since
-    /// feature level 3.
+    /// Replace the receiver's replicas of these partitions with data from other nodes.
     ReplaceData { partitions: Vec<PartitionId> },
-    /// Scan those of the given partitions that the receiver leads. Since feature level 4.
+    /// Like [`PeerRequest::ScanRange`]. Only release 0.6.0 sends it.
     Scan { partitions: Vec<PartitionId>, range: ForwardRange },
     /// Start or renew the retention of a partition's events. The receiver must lead the partition.
-    /// Since feature level 4.
     KeepEvents {
         partition: PartitionId,
         #[serde(with = "kvcore::codec::Since::<16>")]
         is_for_backup: bool,
     },
-    /// Return the events after these cursors, or wait for new events. Since feature level 4.
+    /// Return the events after these cursors, or wait for new events.
     Events {
         cursors: Vec<EventCursor>,
         /// `None` for all keys. A request without cursors only reports that the prefixes are watched.
         #[serde(with = "kvcore::codec::Since::<17>")]
         prefixes: Option<Prefixes>,
     },
-    /// Return the receiver's most frequently read and written keys. Since feature level 4.
+    /// Return the receiver's most frequently read and written keys.
     HotKeys,
     /// Return the applied index of the receiver, which must lead the partition. A replica that has
-    /// applied this index has everything that was committed when the request was sent. Since
-    /// feature level 4.
+    /// applied this index has everything that was committed when the request was sent.
     ReadIndex {
         partition: PartitionId,
         /// The sender's confirmation of the leader.
         #[serde(with = "kvcore::codec::Since::<19>")]
         confirmation: Option<LeaderConfirmation>,
     },
-    /// Return the sender's shares of the rate limits. The receiver must lead group 0. Since feature
-    /// level 4.
+    /// Return the sender's shares of the rate limits. The receiver must lead group 0.
     RateShares {
         /// The request rates of the sender's clients.
         demand: RatesByPrefix,
     },
-    /// Return how many client requests the receiver served in each time step after `after`. Since
-    /// feature level 5.
+    /// Return how many client requests the receiver served in each time step after `after`.
     Traffic {
         /// The last step that the sender has.
         after: StepNumber,
     },
-    /// Start a compaction of the receiver's store, or report its progress. Since feature level 7.
+    /// Start a compaction of the receiver's store, or report its progress.
     Compaction(CompactionCall),
-    /// The sender has been fenced and is about to stop. Since feature level 8.
+    /// The sender has been fenced and is about to stop.
     Fenced {
         /// The reason.
         fence: Fence,
         /// The sender's name and address, which may be missing from the receiver's node directory.
         sender: String,
     },
-    /// A client transaction. The receiver must lead the partition. Since feature level 11.
+    /// A client transaction. The receiver must lead the partition.
     Transact {
         /// The tag's partition according to the sender's ring.
         partition: PartitionId,
@@ -161,54 +155,49 @@ pub enum PeerRequest {
         #[serde(with = "kvcore::codec::Since::<19>")]
         confirmation: Option<LeaderConfirmation>,
     },
-    /// Return a script from the receiver's cache. Since feature level 11.
+    /// Return a script from the receiver's cache.
     FindScript(ScriptId),
-    /// Empty the receiver's script cache. Since feature level 11.
+    /// Empty the receiver's script cache.
     FlushScripts,
-    /// Return which of these partitions have a leader that the receiver can reach. Since feature
-    /// level 14.
+    /// Return which of these partitions have a leader that the receiver can reach.
     FindLeaders { partitions: Vec<PartitionId> },
-    /// Like [`PeerRequest::Scan`], but in reverse or with an upper bound. Since feature level 14.
+    /// Scan those of the given partitions that the receiver leads.
     ScanRange { partitions: Vec<PartitionId>, range: KeyRange },
-    /// Read several keys from one snapshot. The receiver must lead the partition. Since feature
-    /// level 14.
+    /// Read several keys from one snapshot. The receiver must lead the partition.
     ReadKeys {
         /// The tag's partition according to the sender's ring.
         partition: PartitionId,
         read: KeysRead,
     },
     /// Read keys for one pass of a read-only transaction. The receiver must lead the partition.
-    /// Since feature level 15.
     ReadSnapshot { partition: PartitionId, request: SnapshotRequest },
-    /// Report on a partition's transactions. The receiver must lead the partition. Since feature
-    /// level 15.
+    /// Report on a partition's transactions. The receiver must lead the partition.
     TransactionStatus { partition: PartitionId, with_locks: bool },
-    /// Renew or release the receiver's read points of a cut. Since feature level 15.
+    /// Renew or release the receiver's read points of a cut.
     RetainCut { cut: CutId, retention: CutRetention },
-    /// An attempt that the receiver coordinates was wounded. Since feature level 16.
+    /// An attempt that the receiver coordinates was wounded.
     Wounded(TransactionId),
-    /// Like [`PeerRequest::ReadSnapshot`] for each partition. Since feature level 16.
+    /// Like [`PeerRequest::ReadSnapshot`] for each partition.
     ReadSnapshots(Vec<(PartitionId, SnapshotRequest)>),
-    /// End a reader's delay of writes. Since feature level 16.
+    /// End a reader's delay of writes.
     ResumeWrites { reader: ReaderId, partitions: Vec<PartitionId> },
-    /// Return whether an attempt has not committed so far. The receiver must lead its home. Since
-    /// feature level 16.
+    /// Return whether an attempt has not committed so far. The receiver must lead its home.
     IsUncommitted(Holder),
-    /// Merge these entries, and return the changes to the receiver's journal after the cursor. Since feature level 16.
+    /// Merge these entries, and return the changes to the receiver's journal after the cursor.
     ExchangeJournal { entries: Vec<Entry>, after: Cursor },
-    /// Read a part of a value. The receiver must lead the partition. Since feature level 17.
+    /// Read a part of a value. The receiver must lead the partition.
     ReadPart { partition: PartitionId, key: Bytes, read: PartialRead },
-    /// Wait in the queue of a client's lock. The receiver must lead the partition. Since feature level 17.
+    /// Wait in the queue of a client's lock. The receiver must lead the partition.
     WaitForLock { partition: PartitionId, wait: LockWait },
-    /// Read a record with a range of its value. The receiver must lead the partition. Since feature level 17.
+    /// Read a record with a range of its value. The receiver must lead the partition.
     ReadExcerpt { partition: PartitionId, key: Bytes, wanted: Wanted },
-    /// An operator's query. Since feature level 17.
+    /// An operator's query.
     Diagnose(DiagnosticQuery),
-    /// Return the first page of these rows that the receiver's replica can read. Since feature level 18.
+    /// Return the first page of these rows that the receiver's replica can read.
     ReadRows { partition: PartitionId, query: RowQuery },
-    /// Give up the rows of the receiver's replica that no replica can read. Since feature level 18.
+    /// Give up the rows of the receiver's replica that no replica can read.
     DiscardUnreadable(Discard),
-    /// Return whether an idempotency record exists. The receiver must lead the partition. Since feature level 18.
+    /// Return whether an idempotency record exists. The receiver must lead the partition.
     FindRecord { partition: PartitionId, location: RecordLocation },
     /// Return which leader each of the receiver's replicas follows. Since feature level 19.
     ConfirmLeaders { partitions: Vec<PartitionId> },
@@ -260,62 +249,59 @@ pub enum PeerResponse {
     /// The newest feature level that the responder supports. It is a raw number, because it may be
     /// newer than any level that this binary knows.
     SupportedLevel(u8),
-    /// The command was applied, but slowly. Since feature level 2.
+    /// The command was applied, but slowly.
     WrittenSlowly { outcome: WriteOutcome, timings: WriteTimings },
-    /// The requested operation has completed or started. Since feature level 2.
+    /// The requested operation has completed or started.
     Done,
-    /// The result of a scan. Since feature level 4.
+    /// The result of a scan.
     Scanned(ScanResult),
-    /// The events after the requested cursors. Since feature level 4.
-    Events(EventsFound),
-    /// The hottest keys. Since feature level 4.
+    /// Never sent. It keeps the positions of the later variants.
+    RetiredEvents,
+    /// The hottest keys.
     HotKeys(HottestKeys),
-    /// The leader's applied index. Since feature level 4.
+    /// The leader's applied index.
     ReadIndex(LogIndex),
-    /// The requester's shares of the rate limits. Empty if they are unchanged. Since feature
-    /// level 4.
+    /// The requester's shares of the rate limits. Empty if they are unchanged.
     RateShares(RatesByPrefix),
-    /// The counts of served client requests. Since feature level 5.
+    /// The counts of served client requests.
     Traffic(traffic::Series),
-    /// The state of the last manual compaction. Since feature level 7.
+    /// The state of the last manual compaction.
     Compaction(CompactionReport),
-    /// The partition retains its events. Since feature level 8.
+    /// The partition retains its events.
     Retention(Retention),
-    /// Events, with [`EventsFound::anchors`]. Since feature level 8.
-    AnchoredEvents(EventsFound, BTreeMap<PartitionId, Anchor>),
-    /// The result of a transaction. Since feature level 11.
+    /// Never sent. It keeps the positions of the later variants.
+    RetiredAnchoredEvents,
+    /// The result of a transaction.
     Transacted(Verdict),
-    /// The text of a script, if it is cached. Since feature level 11.
+    /// The text of a script, if it is cached.
     Script(Option<Bytes>),
-    /// Events, with [`EventsFound::anchors`] and [`EventsFound::confirmations`]. Since feature
-    /// level 14.
+    /// Events, with [`EventsFound::anchors`] and [`EventsFound::confirmations`].
     ConfirmedEvents(EventsFound, BTreeMap<PartitionId, Anchor>, Vec<Confirmation>),
-    /// The partitions that have a reachable leader. Since feature level 14.
+    /// The partitions that have a reachable leader.
     Leaders(Vec<PartitionId>),
-    /// One reply per key, or `None` if the values exceed the reply size limit. Since feature
-    /// level 14.
+    /// One reply per key, or `None` if the values exceed the reply size limit.
     Replies(Option<Vec<Reply>>),
-    /// The keys of a read-only transaction. Since feature level 15.
+    /// The keys of a read-only transaction.
     Snapshot(SnapshotResponse),
-    /// The report on a partition's transactions. Since feature level 15.
+    /// The report on a partition's transactions.
     TransactionStatus(TransactionStatus),
-    /// One result for each requested partition. Since feature level 16.
+    /// One result for each requested partition.
     Snapshots(Vec<Result<SnapshotResponse, Rejection>>),
-    /// Whether the attempt has not committed so far. Since feature level 16.
+    /// Whether the attempt has not committed so far.
     IsUncommitted(bool),
-    /// Changes to the responder's journal. Since feature level 16.
+    /// Changes to the responder's journal.
     Journal(JournalPage),
-    /// The reply to a read of a part of a value. Since feature level 17.
+    /// The reply to a read of a part of a value.
     Part(Reply),
-    /// The result of waiting for a lock. Since feature level 17.
+    /// The result of waiting for a lock.
     Turn(Turn),
-    /// An encoded record, or `None` if the key does not exist. Since feature level 17.
+    /// An encoded record, or `None` if the key does not exist.
     Excerpt(Option<Excerpt<Bytes>>),
-    /// The response to an operator's query. Since feature level 17.
+    /// The response to an operator's query.
     Diagnostic(Diagnostic),
-    /// A page for a rebuild, or `None` if no rows can be trusted. Since feature level 18.
+    /// A page for a rebuild, or `None` if no rows can be trusted.
     Rows(Option<Box<SourcePage>>),
-    /// Whether the idempotency record exists. Since feature level 18.
+    /// Whether the idempotency record exists.
     RecordFound(bool),
     /// One item for each requested partition. Since feature level 19.
     LeadersConfirmed(Confirmations),
@@ -422,25 +408,11 @@ impl PeerRequest {
     }
 }
 
-impl From<Retention> for PeerResponse {
-    fn from(retention: Retention) -> Self {
-        match retention {
-            Retention { after, since: version, log: None } => {
-                Self::Written(WriteOutcome::EventsKept { after, version })
-            }
-            Retention { log: Some(_), .. } => Self::Retention(retention),
-        }
-    }
-}
-
 impl From<EventsFound> for PeerResponse {
     fn from(mut found: EventsFound) -> Self {
         let anchors = std::mem::take(&mut found.anchors);
-        match found.confirmations.take() {
-            Some(confirmations) => Self::ConfirmedEvents(found, anchors, confirmations),
-            None if anchors.is_empty() => Self::Events(found),
-            None => Self::AnchoredEvents(found, anchors),
-        }
+        let confirmations = std::mem::take(&mut found.confirmations);
+        Self::ConfirmedEvents(found, anchors, confirmations)
     }
 }
 
@@ -450,25 +422,6 @@ impl PeerResponse {
     #[must_use]
     pub fn into_rejection(self) -> Rejection {
         if let Self::Rejected(rejection) = self { rejection } else { Rejection::OutcomeUnknown }
-    }
-
-    /// Removes the causes of overloads if a node at this level may be unable to decode them.
-    pub fn restrict_to(&mut self, level: Level) {
-        if level >= Level::OVERLOAD_CAUSES {
-            return;
-        }
-
-        let remove_cause = |rejection: &mut Rejection| {
-            if let Rejection::Overloaded(cause) = rejection {
-                *cause = Overload::Unspecified;
-            }
-        };
-
-        if let Self::Rejected(rejection) = self {
-            remove_cause(rejection);
-        } else if let Self::Snapshots(results) = self {
-            results.iter_mut().filter_map(|result| result.as_mut().err()).for_each(remove_cause);
-        }
     }
 
     /// Returns the newest feature level that both nodes support, given the response to
@@ -515,8 +468,6 @@ impl PeerResponse {
                     let record = |(key, record): &(Bytes, Bytes)| 16 + key.len() + record.len();
                     24 * result.unserved.len() + result.records.iter().map(record).sum::<usize>()
                 }
-                Self::Events(found) => found.size(),
-                Self::AnchoredEvents(found, anchors) => found.size() + 28 * anchors.len(),
                 Self::ConfirmedEvents(found, anchors, confirmations) => {
                     found.size() + 28 * anchors.len() + 8 * confirmations.len()
                 }
@@ -539,6 +490,8 @@ impl PeerResponse {
                 | Self::Rejected(_)
                 | Self::Transferred
                 | Self::Done
+                | Self::RetiredEvents
+                | Self::RetiredAnchoredEvents
                 | Self::Turn(_)
                 | Self::RecordFound(_)
                 | Self::HoldVerdict(_)

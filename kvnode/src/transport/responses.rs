@@ -133,10 +133,9 @@ pub(super) async fn write_responses(
                 let start = body.len();
                 let mut count = 0;
                 while body.len() - start < FRAME_BYTES_SOFT
-                    && let Some((id, mut response, _queued)) = responses.next()
+                    && let Some((id, response, _queued)) = responses.next()
                 {
                     count += 1;
-                    response.restrict_to(sender.level);
                     append_response(body, id, &response);
                 }
                 count

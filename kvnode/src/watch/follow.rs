@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use kvcore::Time;
 use kvcore::partition::Prefixes;
-use kvcore::transaction::runtime::Runtime;
 use kvcore::watch::events::{EventsFound, Probe, Retention};
 use kvcore::watch::{
     Advance, Batch, EventPoll, HistoryId, LeaderSearch, RenewalRequest, Scope, TICK, poll_source,
 };
-use kvcore::{Level, Time};
 use placement::{NodeId, PartitionId};
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
@@ -84,10 +83,7 @@ impl Shared {
         let router = &self.router;
         let now = clock::now();
         let limits = self.limits();
-        let level = router.level();
-        if level >= Level::FILTERED_EVENTS
-            && let Some(prefixes) = state.due_report(now)
-        {
+        if let Some(prefixes) = state.due_report(now) {
             let router = Arc::clone(router);
             tokio::spawn(async move { router.report_watched(prefixes).await });
         }
@@ -97,7 +93,7 @@ impl Shared {
                 router.store().has_current_events(partition)
             })
         };
-        for request in state.feeds.due_polls(source, level, now, limits) {
+        for request in state.feeds.due_polls(source, now, limits) {
             requests.push(poll(Arc::clone(router), request).boxed());
         }
 
@@ -116,7 +112,7 @@ impl Shared {
 
         match response {
             Response::Polled(request, found) => {
-                let advance = state.feeds.polled(&request, found, now, limits);
+                let advance = state.feeds.polled(&request, found, now);
                 let count = advance.items.len();
                 state.publish(advance, &self.budget, now);
                 return count;
@@ -125,7 +121,7 @@ impl Shared {
             Response::NotRenewed(request, failure) => {
                 state.feeds.renewal_failed(request, failure, now);
             }
-            Response::LeadersFound(found) => state.feeds.leaders_found(&found, now, limits),
+            Response::LeadersFound(found) => state.feeds.leaders_found(&found, now),
         }
         0
     }

@@ -35,7 +35,7 @@ pub struct KeyRange {
     pub bypasses_closure: bool,
 }
 
-/// An ascending [`KeyRange`] without an upper bound, as nodes below feature level 14 encode it.
+/// An ascending [`KeyRange`] without an upper bound, as release 0.6.0 sends it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardRange {
     prefix: Bytes,
@@ -62,30 +62,6 @@ impl KeyRange {
     #[must_use]
     pub fn with_start(self, start: Option<Bytes>) -> Self {
         if self.reverse { Self { before: start, ..self } } else { Self { after: start, ..self } }
-    }
-
-    /// Converts the range to the encoding that all nodes support, if that encoding can express it.
-    #[must_use]
-    pub fn to_forward(&self) -> Option<ForwardRange> {
-        let Self {
-            prefix,
-            after,
-            before,
-            reverse,
-            keys_max,
-            bytes_max,
-            keys_only,
-            ignore_stuck_locks,
-            ignores_versions,
-            bypasses_closure,
-        } = self.clone();
-        let forward = ForwardRange { prefix, after, keys_max, bytes_max, keys_only };
-        (before.is_none()
-            && !reverse
-            && !ignore_stuck_locks
-            && !ignores_versions
-            && !bypasses_closure)
-            .then_some(forward)
     }
 
     /// Returns the size of the prefix and the bounds in bytes.

@@ -11,7 +11,6 @@ use super::patch::Patch;
 use super::record::RecordHead;
 use crate::codec::{self, Since};
 use crate::ids::Version;
-use crate::level::Level;
 
 /// One write to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -69,7 +68,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// Creates an increment. Without bounds, every feature level since 3 can execute it.
+    /// Creates an increment.
     #[must_use]
     pub fn increment(by: i64, lifetime: Lifetime, bounds: Bounds) -> Self {
         if bounds == Bounds::default() {
@@ -260,7 +259,7 @@ impl IdempotencyKey {
     const ANY_SPELLING: char = ' ';
 
     /// Makes the key match an idempotency record with or without surrounding quotes. A new record
-    /// is still stored under the client's spelling, where nodes below feature level 12 look for it.
+    /// is still stored under the client's spelling.
     #[must_use]
     pub fn in_any_spelling(mut self) -> Self {
         self.text.push(Self::ANY_SPELLING);
@@ -269,10 +268,8 @@ impl IdempotencyKey {
 
     /// Returns the key of an atomic batch or a transaction.
     #[must_use]
-    pub fn for_batch(self, level: Level) -> Self {
-        // Nodes below feature level 4 would look the record up under another position.
-        let position = if level >= Level::WRITE_SERIES { Self::WHOLE_BATCH } else { self.position };
-        Self { position, is_packed: level >= Level::PACKED_RESULTS, ..self }
+    pub fn for_batch(self) -> Self {
+        Self { position: Self::WHOLE_BATCH, is_packed: true, ..self }
     }
 
     /// Returns when a record that is stored at `clock_ms` expires. It must outlast the write's stamp,

@@ -13,7 +13,6 @@ use placement::{NodeId, PartitionId};
 use super::Network;
 use super::shared::{self, SharedCalls};
 use crate::ids::LogIndex;
-use crate::level::Level;
 use crate::transaction::StepError;
 use crate::transaction::driver::CallError;
 use crate::transaction::runtime::timeout_at;
@@ -118,10 +117,6 @@ pub async fn read_as_follower<R: Reader>(
     key: &Bytes,
     deadline: Instant,
 ) -> Option<Option<Bytes>> {
-    if reader.level() < Level::FOLLOWER_READS {
-        return None;
-    }
-
     let leader = reader.remote_leader(partition).filter(|_| !reader.is_sick())?;
     let index = match reader.faults().follower_unasked() {
         true => LogIndex(0),

@@ -255,7 +255,7 @@ impl Coordinator {
         self.allows_partial_effect = true;
     }
 
-    /// Sets the priority between two attempts, unless the transaction has one. Needs feature level 16.
+    /// Sets the priority between two attempts, unless the transaction has one.
     pub fn prioritize(&mut self, priority: Priority) {
         self.priority.get_or_insert(priority);
         self.is_ordered &= self.participants.len() <= 1;
@@ -284,12 +284,6 @@ impl Coordinator {
             self.restart(&mut actions);
         }
         actions
-    }
-
-    /// Restarts an attempt that has no priority and is still acquiring locks. Call it once the cluster
-    /// has feature level 16, because all newer transactions would go first.
-    pub fn upgrade(&mut self) -> Vec<Action> {
-        if self.priority.is_none() { self.on_wounded(self.id) } else { Vec::new() }
     }
 
     /// Begins the first attempt, or the next after an [`Action::Retry`]. The ID must be new.

@@ -93,10 +93,9 @@ pub enum SnapshotResponse {
     TooLarge,
     /// Each attempt has met another lock, or the reader must end its delay before it waits for one.
     Contended,
-    /// The partition is still in the request's known state. Since feature level 16.
+    /// The partition is still in the request's known state.
     Unchanged,
-    /// Like `TooLarge`, with the average size of the values that the leader has seen. Since feature
-    /// level 16.
+    /// Like `TooLarge`, with the average size of the values that the leader has seen.
     TooLargeWith {
         value_bytes: u32,
     },

@@ -183,7 +183,7 @@ fn keyed(writes: Vec<Write>) -> Transaction {
         position,
         received_ms: START_MS,
         window_ms: 1000,
-        is_packed: false,
+        is_packed: true,
         hashes_long_key: false,
         valid_until_ms: None,
     };
@@ -324,21 +324,4 @@ fn nodes_do_not_push_each_others_timestamps_further_ahead() {
         other.note_floor(one.next(began_ms, 0).timestamp_ms, now_ms);
         assert_eq!(other.next(now_ms, 0).timestamp_ms, now_ms + ahead_ms);
     }
-}
-
-#[test]
-fn an_upgrade_restarts_only_an_attempt_without_a_priority() {
-    let mut cluster = Cluster::new();
-    let transaction =
-        Transaction { writes: vec![increment("a"), increment("b")], idempotency_key: None };
-    let mut coordinator = Coordinator::new(transaction, partition_of, 1000, Faults::NONE);
-    coordinator.begin(cluster.next_id());
-    assert_matches!(coordinator.upgrade()[..], [Action::Retry { .. }]);
-    coordinator.prioritize(Priority {
-        timestamp_ms: 0,
-        coordinator: NodeId::from_u128(0),
-        sequence: 0,
-    });
-    coordinator.begin(cluster.next_id());
-    assert_eq!(coordinator.upgrade(), []);
 }

@@ -10,7 +10,7 @@ use super::{Feeds, Scope};
 use crate::Time;
 use crate::log_summary::{Anchor, AppliedLog};
 
-/// The known log entries of a followed partition. Empty below feature level 8.
+/// The known log entries of a followed partition.
 #[derive(Debug, Default)]
 pub(super) struct AnchorState {
     /// The newest known entry, and when this node learned of it.

@@ -20,7 +20,7 @@ const OVERHEAD_BYTES: usize = 64;
 pub struct Item {
     pub partition: PartitionId,
     pub event: KeyEvent,
-    /// A log entry at least as new as the event. Since feature level 8.
+    /// A log entry at least as new as the event.
     pub anchor: Option<Anchor>,
     /// A node that has applied the change.
     pub source: NodeId,

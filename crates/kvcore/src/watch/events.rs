@@ -27,7 +27,7 @@ pub struct Retention {
     pub after: Version,
     /// A replica that has reached this version retains the events too.
     pub since: Version,
-    /// The leader's applied log at the time of the response. Since feature level 8.
+    /// The leader's applied log at the time of the response.
     pub log: Option<AppliedLog>,
 }
 
@@ -59,9 +59,9 @@ pub struct EventsFound {
     #[serde(skip)]
     pub anchors: BTreeMap<PartitionId, Anchor>,
     /// For each partition, the time up to which this response is complete. Encoded separately on
-    /// the wire. Peers send confirmations since feature level 14.
+    /// the wire.
     #[serde(skip)]
-    pub confirmations: Option<Vec<Confirmation>>,
+    pub confirmations: Vec<Confirmation>,
 }
 
 /// A leader's confirmation that a partition had no further events up to a certain time.
@@ -112,8 +112,7 @@ pub struct Probe {
 
 impl EventCursor {
     /// Creates a cursor that requests only a replica's version, as an update without events. No
-    /// replica can reach this `kept_since`, so a node that does not support probes returns no
-    /// update.
+    /// other cursor has this `kept_since`.
     #[must_use]
     pub fn probe(partition: PartitionId) -> Self {
         Self { partition, after: Version(0), kept_since: Version(u64::MAX), seen: LogIndex(0) }
@@ -147,7 +146,7 @@ impl EventsFound {
     pub fn size(&self) -> usize {
         let events = self.updates.iter().flat_map(|update| &update.events);
         let events: usize = events.map(|event| 24 + event.key.len()).sum();
-        let confirmations = 8 * self.confirmations.as_ref().map_or(0, Vec::len);
+        let confirmations = 8 * self.confirmations.len();
         events
             + confirmations
             + 32 * self.updates.len()

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use super::events::SILENCE_MAX;
-
 /// Timeouts and thresholds. All but `renew_interval` are scaled with the election timeout.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
@@ -16,12 +14,10 @@ pub struct Limits {
     pub(super) quick_renewal: Duration,
     /// The interval and timeout for querying peers about the leaders of unavailable partitions.
     pub(super) leader_search: Duration,
-    pub(super) silence_max: Duration,
 
     /// A new watch needs a confirmation more recent than this, or a response from a leader.
     pub(super) recent: Duration,
-    /// A feed whose confirmation is older than this is behind. Longer than an election, and than
-    /// the bound that older peers imply.
+    /// A feed whose confirmation is older than this is behind. Longer than an election.
     pub(super) behind: Duration,
     /// A feed is lost when no current replica has responded for this long.
     pub(super) lost: Duration,
@@ -36,7 +32,6 @@ impl Limits {
             grace: scaled(Duration::from_millis(300)),
             quick_renewal: scaled(Duration::from_secs(1)),
             leader_search: scaled(Duration::from_secs(1)),
-            silence_max: scaled(SILENCE_MAX),
             recent: scaled(Duration::from_millis(1200)),
             behind: scaled(Duration::from_secs(5)),
             lost: scaled(Duration::from_secs(3)),

@@ -8,21 +8,17 @@ use std::time::Duration;
 
 use placement::{NodeId, PartitionId};
 
-use super::events::{Confirmation, EventCursor, EventsFound, RESPONSE_MARGIN};
+use super::events::{EventCursor, EventsFound, RESPONSE_MARGIN};
 use super::feed::{Feed, PollRequest};
 use super::queue::Advances;
 use super::{Feeds, Item, Limits};
 use crate::partition::Prefixes;
 use crate::routing::{Network, candidates};
-use crate::{GroupId, Level, Time};
+use crate::{GroupId, Time};
 
 /// The long poll duration: a replica without events responds after this long. It bounds the time to
 /// detect a paused node.
 const LONG_POLL_TIME: Duration = Duration::from_millis(500);
-/// A response below both sizes cannot have been truncated, whatever its sender's release and memory
-/// budget.
-const WHOLE_RESPONSE_EVENTS: usize = 200;
-const WHOLE_RESPONSE_BYTES: usize = 16 << 10;
 
 /// A request for events that the driver must send. Without a response by `grace` after `wait_until`,
 /// all of its partitions are unserved.
@@ -88,7 +84,6 @@ impl<E> Feeds<E> {
     pub fn due_polls(
         &mut self,
         source: impl Fn(PartitionId, (NodeId, &[NodeId])) -> Option<NodeId>,
-        level: Level,
         now: Time,
         limits: Limits,
     ) -> Vec<EventPoll> {
@@ -114,7 +109,7 @@ impl<E> Feeds<E> {
         if self.wait_until < now + LONG_POLL_TIME / 10 {
             self.wait_until = now + LONG_POLL_TIME;
         }
-        let prefixes = self.poll_prefixes().filter(|_| level >= Level::FILTERED_EVENTS);
+        let prefixes = self.poll_prefixes();
 
         let mut due = Vec::new();
         for ((node, attempt, has_all_keys), (id, cursors)) in polls {
@@ -138,17 +133,7 @@ impl<E> Feeds<E> {
     }
 
     /// Advances the feeds of a poll.
-    pub fn polled(
-        &mut self,
-        poll: &EventPoll,
-        mut found: EventsFound,
-        now: Time,
-        limits: Limits,
-    ) -> Advance {
-        let confirmations = found.confirmations.take();
-        let confirmations =
-            confirmations.unwrap_or_else(|| poll.implied_confirmations(&found, limits));
-
+    pub fn polled(&mut self, poll: &EventPoll, found: EventsFound, now: Time) -> Advance {
         let mut advance = Advance::default();
         for update in found.updates {
             let partition = update.partition;
@@ -178,7 +163,7 @@ impl<E> Feeds<E> {
             }
         }
 
-        for confirmation in confirmations {
+        for confirmation in found.confirmations {
             if let Some(feed) = self.polling(confirmation.partition, poll) {
                 feed.evidence.confirm(confirmation.time(poll.requested_at).min(now));
             }
@@ -206,20 +191,6 @@ impl<E> Feeds<E> {
 impl EventPoll {
     fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.cursors.iter().map(|cursor| cursor.partition)
-    }
-
-    /// Derives confirmations for an older peer that sends none: its current replicas were recently in
-    /// contact with a leader.
-    fn implied_confirmations(&self, found: &EventsFound, limits: Limits) -> Vec<Confirmation> {
-        let events: usize = found.updates.iter().map(|update| update.events.len()).sum();
-        if events >= WHOLE_RESPONSE_EVENTS || found.size() >= WHOLE_RESPONSE_BYTES {
-            return Vec::new();
-        }
-
-        let unserved = BTreeSet::from_iter(&found.unserved);
-        let current = self.partitions().filter(|partition| !unserved.contains(partition));
-        let time = self.requested_at - limits.silence_max;
-        current.filter_map(|it| Confirmation::new(it, time, self.requested_at)).collect()
     }
 }
 

@@ -16,7 +16,7 @@ fn plan(
         Queued { call: parse(&step.words, Origin { now_ms: 0, database: step.database }), step }
     });
     let watched = watched.iter().map(|key| (Bytes::from(*key), Condition::Absent));
-    Plan::new(queued.collect(), watched.collect(), cross_tag, Level::NEWEST)
+    Plan::new(queued.collect(), watched.collect(), cross_tag)
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! The expiry that a command sets, and the conditions of `EXPIRE`.
 
-use kvcore::Level;
 use kvcore::partition::Lifetime;
 
 use super::Context;
@@ -25,11 +24,7 @@ impl Expiry {
         match self {
             Self::Never => Lifetime::Unlimited,
             Self::Kept => Lifetime::Kept,
-            Self::Absolute(at)
-                if context.level >= Level::ABSOLUTE_EXPIRY && unsigned(at) > context.now_ms =>
-            {
-                Lifetime::Until(unsigned(at))
-            }
+            Self::Absolute(at) if unsigned(at) > context.now_ms => Lifetime::Until(unsigned(at)),
             Self::FromTtl(at) | Self::Absolute(at) => {
                 Lifetime::Millis(unsigned(at).saturating_sub(context.now_ms))
             }

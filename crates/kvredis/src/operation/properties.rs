@@ -1,12 +1,11 @@
-//! What callers must know about an operation before they run it: its access, its feature level, and how it
-//! combines with others.
+//! What callers must know about an operation before they run it: its access, and how it combines
+//! with others.
 
-use kvcore::Level;
 use kvcore::partition::Condition;
 
 use super::{Expiry, Operation, OperationKind};
 use crate::access::KeyUse;
-use crate::hash::{HashRead, HashWrite};
+use crate::hash::HashWrite;
 
 impl Operation {
     /// Whether the reply reveals the value, so that the caller needs read access.
@@ -52,18 +51,6 @@ impl Operation {
         }
     }
 
-    /// Returns the feature level from which every node can execute the operation.
-    #[must_use]
-    pub fn since(&self) -> Level {
-        let is_from_valkey = matches!(
-            self.kind,
-            OperationKind::PutIfEqual { .. }
-                | OperationKind::DeleteIfEqual(_)
-                | OperationKind::ReadHash(HashRead::ScanFields(_))
-        );
-        if is_from_valkey { Level::VALKEY_COMMANDS } else { Level::INITIAL }
-    }
-
     /// Returns how many of a batch's writes the operation may take in a [group](crate::pipeline).
     #[must_use]
     pub fn batch_writes_max(&self) -> usize {
@@ -80,7 +67,7 @@ impl Operation {
     }
 
     /// Whether this is a write that depends on the value's type. Such a write must run in a
-    /// transaction once hashes can exist.
+    /// transaction.
     #[must_use]
     pub fn writes_by_type(&self) -> bool {
         self.writes_string() || matches!(self.kind, OperationKind::WriteHash(_))

@@ -24,11 +24,7 @@ impl Store {
     }
 
     fn context(&self) -> Context {
-        Context {
-            now_ms: self.state.clock_ms - self.node_lag_ms,
-            value_bytes_max: 100,
-            level: Level::NEWEST,
-        }
+        Context { now_ms: self.state.clock_ms - self.node_lag_ms, value_bytes_max: 100 }
     }
 
     fn read(&self, key: &[u8]) -> Option<Record> {

@@ -3,7 +3,6 @@
 //! Redis allows such keys, so commands treat them as missing. Only a command that could create the
 //! key keeps it, and then fails when the key is validated.
 
-use kvcore::Level;
 use kvcore::partition::{Condition, Limits, WriteResult};
 
 use crate::call::{Call, Combine, Control};
@@ -59,7 +58,7 @@ pub(super) fn treat_as_missing(mut call: Call) -> Call {
 /// key.
 fn reply_if_missing(operation: &Operation) -> Option<Reply> {
     // Nothing is written, so no value is allowed and the time does not matter.
-    let context = Context { now_ms: 0, value_bytes_max: 0, level: Level::default() };
+    let context = Context { now_ms: 0, value_bytes_max: 0 };
     let mut event = Event::Start;
     loop {
         event = match operation.next(event, &context) {

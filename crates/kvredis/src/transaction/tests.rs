@@ -63,11 +63,7 @@ impl Partition {
     }
 
     fn context(&self) -> Context {
-        Context {
-            now_ms: self.state.clock_ms,
-            value_bytes_max: 1 << 20,
-            level: kvcore::Level::NEWEST,
-        }
+        Context { now_ms: self.state.clock_ms, value_bytes_max: 1 << 20 }
     }
 
     fn prepare(&self, transactions: &[Transaction]) -> (Vec<Result<Verdict, NotRun>>, Vec<Write>) {

@@ -313,7 +313,7 @@ impl<'a> Workspace<'a> {
             let after = after.map(|record| (self.ttls.lifetime(&key, &record), record));
             let changes = changes.get(&key).map_or(&[][..], Vec::as_slice);
 
-            for action in writes::actions(before.flatten(), changes, after, self.context.level) {
+            for action in writes::actions(before.flatten(), changes, after) {
                 let condition = mem::replace(&mut condition, Condition::Always);
                 batch.push(Write { key: key.clone(), action, condition, idempotency_key: None });
             }

@@ -1,7 +1,6 @@
 //! Chooses the actions that store a round's result for one key.
 
 use bytes::Bytes;
-use kvcore::Level;
 use kvcore::partition::{Action, Change, Lifetime, Patch, Record};
 
 /// For a shorter value, the read that a difference needs on every replica costs more than it saves.
@@ -13,7 +12,6 @@ pub(super) fn actions(
     before: Option<Record>,
     changes: &[Change],
     after: Option<(Lifetime, Record)>,
-    level: Level,
 ) -> Vec<Action> {
     match (changes, after) {
         ([earlier @ .., Change::Touched], Some((lifetime, after))) => {
@@ -21,11 +19,11 @@ pub(super) fn actions(
             let touch = Action::Touch { lifetime };
             let untouched = (Lifetime::Unlimited, Record { expires_at_ms: None, ..after });
 
-            let mut actions = value_actions(before, earlier, Some(untouched), level);
+            let mut actions = value_actions(before, earlier, Some(untouched));
             actions.push(touch);
             actions
         }
-        (_, after) => value_actions(before, changes, after, level),
+        (_, after) => value_actions(before, changes, after),
     }
 }
 
@@ -35,12 +33,10 @@ fn value_actions(
     before: Option<Record>,
     changes: &[Change],
     after: Option<(Lifetime, Record)>,
-    level: Level,
 ) -> Vec<Action> {
     let superseded = &changes[..changes.len().saturating_sub(1)];
     let base = before.filter(|_| !superseded.contains(&Change::Deleted));
-    let difference =
-        base.zip(after.as_ref()).and_then(|(base, after)| difference(&base, after, level));
+    let difference = base.zip(after.as_ref()).and_then(|(base, after)| difference(&base, after));
 
     let placeholder = |change: &Change| match change {
         Change::Deleted => Action::Delete,
@@ -59,11 +55,7 @@ fn value_actions(
 }
 
 /// Returns an action with only the changed bytes, if that is worthwhile.
-fn difference(
-    before: &Record,
-    (lifetime, after): &(Lifetime, Record),
-    level: Level,
-) -> Option<Action> {
+fn difference(before: &Record, (lifetime, after): &(Lifetime, Record)) -> Option<Action> {
     if before.value.len() < DIFFERENCE_BYTES_MIN || before.content_type != after.content_type {
         return None;
     }
@@ -72,7 +64,7 @@ fn difference(
     }
 
     // The old values count toward a batch's limit on rewritten bytes.
-    if level < Level::PARTIAL_VALUES || after.value.len() < before.value.len() / 2 {
+    if after.value.len() < before.value.len() / 2 {
         return None;
     }
 

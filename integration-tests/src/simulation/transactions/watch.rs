@@ -214,7 +214,7 @@ impl<'a> Stream<'a> {
             let is_current = || task.gate(partition).is_ok_and(|it| it.keeps_up(now, silence_max));
             poll_source(task, partition, tried, is_current)
         };
-        for poll in self.feeds.due_polls(source, task.level(), now, limits) {
+        for poll in self.feeds.due_polls(source, now, limits) {
             let request = async move {
                 let times = (poll.wait_until.since(now), poll.grace);
                 let found =
@@ -239,7 +239,7 @@ impl<'a> Stream<'a> {
 
         match response {
             Response::Polled(poll, found) => {
-                let advance = self.feeds.polled(&poll, found, now, limits);
+                let advance = self.feeds.polled(&poll, found, now);
                 let Some(queue) = &mut self.queue else { return };
                 queue.is_over |= !advance.truncated.is_empty();
                 let batch = Batch::new(advance.items, &self.pools.queues, now);

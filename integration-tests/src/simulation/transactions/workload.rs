@@ -371,8 +371,7 @@ impl Task {
                     hashes_long_key: self.level() >= Level::HASHED_IDEMPOTENCY_ROWS,
                     valid_until_ms: None,
                 };
-                let idempotency_key =
-                    has_idempotency_key.then(|| idempotency_key.for_batch(self.level()));
+                let idempotency_key = has_idempotency_key.then(|| idempotency_key.for_batch());
                 let transaction = Transaction { writes, idempotency_key };
                 let allowance = Allowance { stamp, ..deadline.into() };
                 let outcome = driver::execute(self, transaction, None, &allowance).await;

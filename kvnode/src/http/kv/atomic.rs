@@ -7,7 +7,7 @@ use kvapi::batch::{ATOMIC_BYTES_MAX, BatchAnswer, OpResult};
 use kvapi::headers::KV_IDEMPOTENT_REPLAY;
 use kvapi::{Problem, ProblemCode};
 use kvcore::Level;
-use kvcore::partition::{IdempotencyKey, StoredResult, Write, WriteOutcome, WriteResult};
+use kvcore::partition::{StoredResult, Write, WriteOutcome, WriteResult};
 
 use super::operations::{failure, op_result, request_problem, unexpected_outcome};
 use super::writes::{idempotency_problem, problem_of, value_missing};
@@ -118,11 +118,6 @@ impl Atomic {
         let detail = format!("operation {index}: {}", problem.detail);
         Problem { detail, operation: Some(index), ..problem }
     }
-}
-
-/// Returns the idempotency key for operations that take effect together.
-pub(super) fn batch_key(app: &App, key: IdempotencyKey) -> IdempotencyKey {
-    key.for_batch(app.service().view().map_or(Level::NEWEST, |view| view.state.level))
 }
 
 /// Charges a read's value to the response buffer. Returns an `overloaded` result instead if the

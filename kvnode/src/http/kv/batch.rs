@@ -12,15 +12,14 @@ use http::{Extensions, HeaderMap};
 use kvapi::batch::{BATCH_PATH, BatchAnswer, BatchRequest, OpResult, is_for_now};
 use kvapi::txn::TXN_PATH;
 use kvapi::{Outcome, Problem, ProblemCode, Retry};
-use kvcore::partition::{Action, Command, Write};
+use kvcore::partition::{Action, Command, IdempotencyKey, Write};
 use kvcore::stamp::Stamp;
 use placement::share_tag;
 
 use self::calls::Calls;
-use super::atomic::{Atomic, Kind, batch_key};
+use super::atomic::{Atomic, Kind};
 use super::key_params::{TimeoutHeader, WriteHeaders};
 use super::operations::{Operations, check_ttl_header_is_unused, parse_all};
-use super::writes::require_extended_writes;
 use crate::admission::Ticket;
 use crate::frontend::auth::Caller;
 use crate::frontend::rejection::{ApiError, reject};
@@ -118,11 +117,10 @@ async fn execute_atomically(
     ticket: &Ticket,
     share: Permit,
 ) -> Result<Response, ApiError> {
-    require_extended_writes(app, "an atomic batch")?;
     let Some(first) = writes.first_mut() else {
         return Ok(responses::document(app, BatchAnswer::default(), share).await);
     };
-    first.idempotency_key = first.idempotency_key.take().map(|it| batch_key(app, it));
+    first.idempotency_key = first.idempotency_key.take().map(IdempotencyKey::for_batch);
     let first = &writes[0];
     if let Some(index) = writes.iter().position(|write| !share_tag(&first.key, &write.key)) {
         let detail = format!(
@@ -133,6 +131,5 @@ async fn execute_atomically(
     }
     let atomic = Atomic::new(Kind::Batch, &writes, first.idempotency_key.is_some())?;
     let command = Command::Batch(writes);
-    app.require_level(command.since(), "one of the operations")?;
     atomic.respond(app, app.service().write(command, stamp, options, ticket).await, share).await
 }

@@ -39,7 +39,7 @@ use super::operations::request_problem;
 use super::range::wanted_by;
 use super::writes::{
     TtlKeyword, idempotency_problem, increment, parse_idempotency_key, problem_of,
-    requested_lifetime, require_bounds, require_extended_writes,
+    requested_lifetime,
 };
 use crate::admission::Ticket;
 use crate::frontend::auth::{Caller, Permission};
@@ -233,9 +233,6 @@ async fn put(
     let lifetime = lifetime.unwrap_or(Lifetime::Unlimited);
 
     let idempotency_key = parse_idempotency_key(app, &head.headers)?;
-    if lifetime != Lifetime::Unlimited {
-        require_extended_writes(app, "the parameter `ttl`")?;
-    }
     reject_encoded_values(&head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_put)?;
     let content_type = parse_content_type(&head.headers)?;
@@ -342,9 +339,6 @@ async fn change(
     bounds
         .check(op == ChangeOp::Incr)
         .map_err(|detail| reject(ProblemCode::MalformedRequest, detail))?;
-    if bounds != kvapi::Bounds::default() {
-        require_bounds(app)?;
-    }
     if ttl.is_some() && op == ChangeOp::Append {
         return not_applicable("ttl");
     }
@@ -373,7 +367,6 @@ async fn change(
             }
         },
     };
-    require_extended_writes(app, "changing a value in place")?;
     let idempotency_key = parse_idempotency_key(app, &head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_put)?;
     // Reject invalid headers before reading the body.
@@ -415,7 +408,6 @@ async fn write(
     mut command: Command,
     conditions: &WriteConditions,
 ) -> Result<Response, ApiError> {
-    app.require_level(command.since(), "this write")?;
     let idempotency_key = command.writes().first().and_then(|it| it.idempotency_key.as_ref());
     let is_idempotent = idempotency_key.is_some();
     let stamp = StampHeader::parse(app, &head.headers)?.require(idempotency_key)?;

@@ -8,7 +8,7 @@ use http::Extensions;
 use http::header::CACHE_CONTROL;
 use kvapi::ProblemCode;
 use kvapi::schemas::Base64;
-use kvcore::{Level, Overload};
+use kvcore::Overload;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -67,7 +67,6 @@ pub async fn wait_for_lock(
         return Err(reject(ProblemCode::MalformedRequest, "`key` or `key_b64` is required"));
     };
     caller.require(Permission::Write(&key))?;
-    app.require_level(Level::LOCK_QUEUES, "waiting for a lock")?;
 
     let Some(_slot) = app.quotas_of(&extensions).watchers.take(1) else {
         return Err(overloaded(Overload::Watches).into());

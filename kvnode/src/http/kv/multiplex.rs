@@ -18,7 +18,6 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use kvapi::ProblemCode;
 use kvapi::multiplex::{MULTIPLEX_PATH, PROTOCOL};
-use kvcore::Level;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -56,7 +55,6 @@ pub async fn open_stream(
     _: Params<NoParams>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    app.require_level(Level::UPGRADED_STREAMS, "multiplexing with `Upgrade`")?;
     let (mut head, _) = request.into_parts();
     let is_requested = head.method == Method::GET
         && has_token(&head.headers, CONNECTION, "upgrade")

@@ -21,9 +21,7 @@ use kvcore::partition::{
 use kvcore::stamp::{Stamp, StampRejection};
 use serde::de::DeserializeOwned;
 
-use super::writes::{
-    TtlKeyword, increment, parse_idempotency_key, parse_ttl, problem_of, require_bounds,
-};
+use super::writes::{TtlKeyword, increment, parse_idempotency_key, parse_ttl, problem_of};
 use crate::admission::{Cost, Kind, Ticket};
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, reject, request_rejection};
@@ -146,9 +144,6 @@ pub(super) fn parse_all(
         let write = parse(app, op, idempotency_key).map_err(|detail| {
             reject(ProblemCode::MalformedRequest, format!("operation {index}: {detail}"))
         })?;
-        if write.is_bounded() {
-            require_bounds(app).map_err(|error| in_operation(index, error))?;
-        }
         if write.action == Action::Check && !is_atomic {
             let detail = format!("operation {index}: `check` requires `\"atomic\": true`");
             return Err(reject(ProblemCode::MalformedRequest, detail));

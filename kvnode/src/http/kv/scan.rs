@@ -13,7 +13,6 @@ use kvapi::scan::{
     PAGE_BYTES_MAX, PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, SCAN_PATH, ScanItem, ScanOrder, ScanPage,
 };
 use kvapi::schemas::Base64;
-use kvcore::Level;
 use kvcore::listing::KeyRange;
 use kvcore::partition::{Limits, Record};
 use placement::{PartitionId, key_tag};
@@ -87,8 +86,7 @@ pub struct ScanParams {
 /// List keys and their values, one page at a time.
 ///
 /// Each partition's part of a page is read linearizably. Keys that are not modified during the scan appear exactly
-/// once. If the prefix contains a complete tag, such as `{user7}`, only one partition is read. `reverse` and `before`
-/// need feature level 14, and `ignore_stuck_locks` needs level 15.
+/// once. If the prefix contains a complete tag, such as `{user7}`, only one partition is read.
 #[utoipa::path(
     get,
     path = SCAN_PATH,
@@ -103,7 +101,6 @@ pub async fn scan(
     extensions: Extensions,
     Params(params): Params<ScanParams>,
 ) -> Result<Response, ApiError> {
-    app.require_level(Level::SCANS, "listing keys")?;
     let keys_max = params.limit.unwrap_or(PAGE_KEYS_DEFAULT);
     if !(1..=PAGE_KEYS_MAX).contains(&keys_max) {
         let detail = format!("`limit` must be between 1 and {PAGE_KEYS_MAX}");
@@ -122,12 +119,6 @@ pub async fn scan(
         bypasses_closure: has_closures(&app) && bypass::is_requested(&caller, &headers),
     };
     caller.require(Permission::Read(&range.prefix))?;
-    if range.reverse || range.before.is_some() {
-        app.require_level(Level::RANGE_SCANS, "a scan with `reverse` or `before`")?;
-    }
-    if range.ignore_stuck_locks {
-        app.require_level(Level::TRANSACTIONS, "a scan with `ignore_stuck_locks`")?;
-    }
     let skipped = params.skip_partitions.as_deref().map(parse_partitions).transpose()?;
     let skipped = skipped.unwrap_or_default();
     // A tag maps to a single partition, so the bounds are plain keys and not positions in partition

@@ -7,12 +7,11 @@ use axum::response::Response;
 use http::{Extensions, HeaderMap};
 use kvapi::batch::BatchAnswer;
 use kvapi::txn::{TXN_PATH, TxnRequest};
-use kvcore::Level;
-use kvcore::partition::Write;
+use kvcore::partition::{IdempotencyKey, Write};
 use kvcore::transaction::Transaction;
 use kvcore::transaction::driver::Allowance;
 
-use super::atomic::{Atomic, Kind, batch_key};
+use super::atomic::{Atomic, Kind};
 use super::key_params::{TimeoutHeader, WriteHeaders};
 use super::operations::{Operations, check_ttl_header_is_unused, in_operation, parse_all};
 use crate::frontend::auth::Caller;
@@ -46,7 +45,6 @@ pub async fn txn(
 ) -> Result<Response, ApiError> {
     let Operations { request, idempotency_key, stamp, has_ttl_header, mut body, ticket, deadline } =
         operations;
-    app.require_level(Level::TRANSACTIONS, "a transaction")?;
     super::claims::require(&app, &caller, &headers, deadline).await?;
 
     let writes = parse_all(&app, &caller, request.ops, None, true)?;
@@ -65,7 +63,7 @@ pub async fn txn(
 
     body.shrink_to(writes.iter().map(Write::size).sum());
     let atomic = Atomic::new(Kind::Transaction, &writes, idempotency_key.is_some())?;
-    let idempotency_key = idempotency_key.map(|key| batch_key(&app, key));
+    let idempotency_key = idempotency_key.map(IdempotencyKey::for_batch);
     let allowance = Allowance { response: Some(reserved.clone()), stamp, ..deadline.into() };
 
     let served = app.service().execute_transaction(

@@ -18,8 +18,8 @@ use kvapi::watch::{
 };
 use kvapi::{Problem, ProblemCode};
 use kvcore::Overload;
+use kvcore::Time;
 use kvcore::partition::Change;
-use kvcore::{Level, Time};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch::Receiver;
 use tokio::time::{Sleep, sleep};
@@ -224,8 +224,6 @@ async fn start_watch(
     WatchRequest { interest, token, values }: WatchRequest,
     extensions: &Extensions,
 ) -> Result<Response, ApiError> {
-    let needed = if interest.all { Level::TOUCH_EVENTS } else { Level::WATCHES_AND_TOKENS };
-    app.require_level(needed, "watching for changes")?;
     let from = token.map(|token| Position::decode(&token).ok_or_else(invalid_token)).transpose()?;
     let Some(slot) = app.quotas_of(extensions).watchers.take(1) else {
         return Err(overloaded(Overload::Watches).into());

@@ -7,7 +7,6 @@ use http::header::{HeaderMap, HeaderName};
 use kvapi::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW, KV_TTL};
 use kvapi::problem::{Outcome, Problem, Retry};
 use kvapi::{ProblemCode, Ttl};
-use kvcore::Level;
 use kvcore::Overload;
 use kvcore::partition::{
     Action, Bound, Bounds, IdempotencyError, IdempotencyKey, Lifetime, WriteResult,
@@ -18,17 +17,6 @@ use crate::http::server::app::App;
 
 /// Default retention of an idempotency key, in seconds.
 const WINDOW_SECONDS_DEFAULT: u64 = 600;
-
-/// Requires feature level 3, which added TTLs, idempotency keys and batches. Older nodes cannot
-/// decode such writes.
-pub fn require_extended_writes(app: &App, feature: &str) -> Result<(), ApiError> {
-    app.require_level(Level::TTL_AND_BATCHES, feature)
-}
-
-/// Requires the feature level at which every replica checks the bounds of an increment.
-pub fn require_bounds(app: &App) -> Result<(), ApiError> {
-    app.require_level(Level::BOUNDED_COUNTERS, "an increment with `min` or `max`")
-}
 
 /// Builds the action of an `incr`.
 pub fn increment(by: Option<i64>, lifetime: Lifetime, bounds: kvapi::Bounds) -> Action {
@@ -57,14 +45,13 @@ pub fn parse_idempotency_key(
     let unquoted = name.strip_prefix('"').and_then(|name| name.strip_suffix('"'));
     let name = unquoted.filter(|_| name.len() > IdempotencyKey::BYTES_MAX).unwrap_or(name);
 
-    let level = app.service().view().map_or(Level::INITIAL, |view| view.state.level);
     let idempotency_key = IdempotencyKey {
         text: name.to_owned(),
         position: 0,
         received_ms: app.service().clock_ms(),
         window_ms: window_seconds * 1000,
         is_packed: false,
-        hashes_long_key: level >= Level::HASHED_IDEMPOTENCY_ROWS,
+        hashes_long_key: true,
         valid_until_ms: None,
     };
 
@@ -74,9 +61,7 @@ pub fn parse_idempotency_key(
         return Err(reject(ProblemCode::MalformedRequest, detail));
     }
 
-    require_extended_writes(app, "the header `Idempotency-Key`")?;
-    let is_upgraded = level >= Level::UNQUOTED_IDEMPOTENCY_KEYS;
-    Ok(Some(if is_upgraded { idempotency_key.in_any_spelling() } else { idempotency_key }))
+    Ok(Some(idempotency_key.in_any_spelling()))
 }
 
 /// Parses `KV-Idempotency-Window`, which must be a decimal number in its canonical form.

@@ -4,7 +4,7 @@ use kvapi::cuts::{CUTS_PATH, RELEASE_CUT_PATH, RENEW_CUT_PATH};
 use serde_json::json;
 
 use super::TestServer;
-use super::txn::{before_upgrade, post};
+use super::txn::post;
 
 /// The ID of the fake node's cut.
 const ID: &str = "0000000000000007";
@@ -38,21 +38,5 @@ async fn invalid_requests_for_cuts_are_rejected() {
     ] {
         let (response, _) = post(&server, path, headers, &request).await;
         assert_eq!(response.code(), "malformed-request", "{path} {headers} {request}");
-    }
-}
-
-#[tokio::test]
-async fn before_the_feature_level_no_cut_is_needed_and_none_can_be_taken() {
-    let server = before_upgrade().await;
-    let (response, body) = post(&server, CUTS_PATH, "", &json!({"if_needed": true})).await;
-    assert_eq!((response.status, body), (200, json!({"id": null, "hold_ms": 0})));
-    for (path, request) in [
-        (CUTS_PATH, json!({})),
-        (CUTS_PATH, json!({"instant": true, "if_needed": true})),
-        (RENEW_CUT_PATH, json!({"id": ID})),
-    ] {
-        let (response, body) = post(&server, path, "", &request).await;
-        assert_eq!(response.code(), "not-implemented", "{path} {request}");
-        assert_eq!(body["hint"], "kvctl upgrade finish");
     }
 }

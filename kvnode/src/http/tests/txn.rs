@@ -1,16 +1,11 @@
 //! Tests of `POST /v1/txn`: what the frontend rejects, and how it reports outcomes.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use kvadmin::test_cluster::first_view;
-use kvcore::Level;
 use serde_json::{Value, json};
 
 use super::TestServer;
-use super::fake::FakeNode;
 use super::raw::RawResponse;
-use crate::frontend::limits::ClientLimits;
 
 /// Sends a JSON request, and returns the response with its parsed body.
 pub(super) async fn post(
@@ -24,18 +19,6 @@ pub(super) async fn post(
     let response = server.connect().await.request(&line, &headers, body.as_bytes()).await;
     let body = serde_json::from_slice(&response.body).unwrap();
     (response, body)
-}
-
-/// Starts a server whose cluster has not finished the upgrade that enables transactions.
-pub(super) async fn before_upgrade() -> TestServer {
-    at_level(Level::INITIAL).await
-}
-
-async fn at_level(level: Level) -> TestServer {
-    let (fake, mut state) = (FakeNode::uninitialised(), (*first_view().state).clone());
-    state.level = level;
-    fake.publish_state(Arc::new(state));
-    TestServer::start(fake, ClientLimits::default()).await
 }
 
 async fn txn(server: &TestServer, headers: &str, ops: Value) -> (RawResponse, Value) {
@@ -134,30 +117,4 @@ async fn an_unknown_outcome_may_be_retried_only_with_an_idempotency_key() {
         let (_, body) = txn(&server, headers, json!([put(key), put("b")])).await;
         assert_eq!(json!([body["status"], body["outcome"], body["retry"]]), expected, "{body}");
     }
-}
-
-#[tokio::test]
-async fn a_transaction_needs_the_feature_level() {
-    let server = before_upgrade().await;
-    let (response, body) = txn(&server, "", json!([put("a")])).await;
-    assert_eq!(response.code(), "not-implemented");
-    assert_eq!(body["hint"], "kvctl upgrade finish");
-    assert_eq!(server.backend().writes.load(Ordering::SeqCst), 0);
-}
-
-#[tokio::test]
-async fn bounds_are_rejected_until_every_node_can_check_them() {
-    let server = at_level(Level::MULTI_KEY_SERIES).await;
-    let ops = json!([{"op": "incr", "key": "n", "by": -1, "min": 0}]);
-
-    let mut connection = server.connect().await;
-    let single = connection.request("POST /v1/kv/n?op=incr&max=5", "", b"").await;
-    let (transaction, _) = txn(&server, "", ops.clone()).await;
-    let (atomic, _) = post(&server, "/v1/batch", "", &json!({"atomic": true, "ops": ops})).await;
-    let (independent, _) = post(&server, "/v1/batch", "", &json!({"ops": ops})).await;
-
-    for response in [single, transaction, atomic, independent] {
-        assert_eq!(response.code(), "not-implemented");
-    }
-    assert_eq!(server.backend().writes.load(Ordering::SeqCst), 0);
 }

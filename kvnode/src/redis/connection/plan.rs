@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use kvcore::Level;
 use kvredis::Operation;
 use kvredis::pipeline::{self, AcrossTags, Candidate, Group};
 use kvredis::transaction::KEYS_MAX;
@@ -119,7 +118,7 @@ impl Connection {
             view.is_some_and(|view| {
                 let is_remote =
                     || !self.server.transactions.leads(view.ring.partition_of(&current.key));
-                view.state.level >= Level::PIPELINE_GROUPS && (current.writes() || is_remote())
+                current.writes() || is_remote()
             })
         });
         is_slow && Instant::now() >= self.plan.paused_until

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use kvcore::Level;
 use kvcore::partition::transaction::{
     self, Commit, Prepare, Priority, TransactionCommand, TransactionId,
 };
@@ -26,6 +25,8 @@ use crate::replica::store::LocalStore;
 
 /// A transaction's round reserves keys after this many conflicts.
 const RESERVE_AFTER: usize = 2;
+/// The further conflicts after which the leader stops trying.
+const RESERVED_ROUNDS_MAX: usize = 5;
 
 /// Returns the command that commits a round.
 pub(super) fn command_for(writes: Vec<Write>, reservation: Option<TransactionId>) -> Command {
@@ -45,14 +46,14 @@ pub(super) fn command_for(writes: Vec<Write>, reservation: Option<TransactionId>
     })))
 }
 
-impl LocalStore {
-    /// Returns whether a transaction must return to its node, which runs it with locks.
-    pub(super) fn is_contended(&self, waiting: &QueuedTransaction) -> bool {
-        let reserved_rounds = if self.has_level(Level::NONBLOCKING_READS) { 5 } else { 0 };
-        self.has_level(Level::TRANSACTIONS)
-            && waiting.conflicts.len() > RESERVE_AFTER + reserved_rounds
+impl QueuedTransaction {
+    /// Returns whether the transaction must return to its node, which runs it with locks.
+    pub(super) fn is_contended(&self) -> bool {
+        self.conflicts.len() > RESERVE_AFTER + RESERVED_ROUNDS_MAX
     }
+}
 
+impl LocalStore {
     /// Tries to reserve the keys of repeated conflicts. Returns the ID that must be replaced or released.
     pub(super) async fn reserve_contended(
         &self,
@@ -66,7 +67,7 @@ impl LocalStore {
         conflicts.sort_by_key(|keys| keys.as_ptr());
         conflicts.dedup_by(|one, other| Arc::ptr_eq(one, other));
         let keys: BTreeSet<Bytes> = conflicts.into_iter().flat_map(|keys| keys.to_vec()).collect();
-        if keys.is_empty() || !self.has_level(Level::NONBLOCKING_READS) {
+        if keys.is_empty() {
             return None;
         }
 
@@ -128,7 +129,7 @@ impl LocalStore {
             waiting.conflicts.push([key.clone()].into());
             match serve::wait_for_key(&store, partition, &key, waiting.deadline).await {
                 Err(rejection) => waiting.respond(Err(rejection)),
-                Ok(()) if store.is_contended(&waiting) => waiting.respond(Ok(Verdict::Contended)),
+                Ok(()) if waiting.is_contended() => waiting.respond(Ok(Verdict::Contended)),
                 Ok(()) => {
                     if store.transactions.requeue(&tag, waiting) {
                         store.drive(partition, tag).await;

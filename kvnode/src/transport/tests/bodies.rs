@@ -251,21 +251,16 @@ fn the_bytes_of_anchors_do_not_change() {
         term_ranges: vec![TermRange { first: LogIndex(3), term: Term(2), mark: 7 }],
     };
     let anchors = [(PartitionId::new(9), log.anchor())].into();
-    let golden = concat!(
-        "17000000",
-        "000000000000000000000000000000000000000000000000", // three empty lists of partitions
-        "010000000000000009000000",                         // one anchor, of partition 9
-        "050000000000000002000000000000000700000000000000",
-    );
-    assert_eq!(bytes_of(EventsFound { anchors, ..EventsFound::default() }.into()), golden);
-    let confirmations = Some(vec![Confirmation { partition: PartitionId::new(9), offset_ms: -2 }]);
+    let confirmations = vec![Confirmation { partition: PartitionId::new(9), offset_ms: -2 }];
     let golden = concat!(
         "1a000000",
         "000000000000000000000000000000000000000000000000", // three empty lists of partitions
-        "0000000000000000",                                 // no anchors
+        "010000000000000009000000",                         // one anchor, of partition 9
+        "050000000000000002000000000000000700000000000000",
         "010000000000000009000000feffffff",
     );
-    assert_eq!(bytes_of(EventsFound { confirmations, ..EventsFound::default() }.into()), golden);
+    let found = EventsFound { anchors, confirmations, ..EventsFound::default() };
+    assert_eq!(bytes_of(found.into()), golden);
     let golden = concat!(
         "16000000",
         "01000000000000000400000000000000",   // after, since
@@ -273,7 +268,11 @@ fn the_bytes_of_anchors_do_not_change() {
         "0100000000000000030000000000000002000000000000000700000000000000",
     );
     assert_eq!(
-        bytes_of(Retention { after: Version(1), since: Version(4), log: Some(log) }.into()),
+        bytes_of(PeerResponse::Retention(Retention {
+            after: Version(1),
+            since: Version(4),
+            log: Some(log)
+        })),
         golden
     );
 }

@@ -16,7 +16,6 @@ use crate::group::replication::leadership::Leadership;
 use crate::group::snapshot::Transfers;
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId, Term};
-use crate::level::Level;
 use crate::message::FreeSpace;
 use crate::overload::Overload;
 use crate::partition::transaction::TransactionCommand;
@@ -135,10 +134,6 @@ impl<R> Proposer<R> {
                     None
                 }
                 Ok(_) => None,
-                // Nodes below level 7 cannot decode the `Throttled` variant.
-                Err(_) if turn.level < Level::FLOW_CONTROL => {
-                    Some(Reply::Rejected(Rejection::Overloaded(Overload::FlowControl)))
-                }
                 Err(limit) => Some(Reply::Rejected(Rejection::Throttled(limit))),
             }
         };
@@ -476,9 +471,6 @@ fn reject_if_disk_full<R>(
         GroupCommand::Cluster(_) => return None,
     };
     let free_space = &turn.free_space;
-    if turn.level < Level::DISK_REPORTS {
-        return (free_space.local > worst_allowed).then_some(Reply::Rejected(Rejection::DiskFull));
-    }
     let configuration = raft.configuration();
     let has_space = |id: &&ReplicaId| {
         configuration.node_of(**id).is_some_and(|node| free_space.of(node) <= worst_allowed)

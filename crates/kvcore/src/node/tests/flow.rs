@@ -8,7 +8,6 @@ use super::{PARTITION, group, write};
 use crate::event::{Event, Reply};
 use crate::flow::{Limit, Pressure};
 use crate::level::Level;
-use crate::overload::Overload;
 use crate::rejection::Rejection;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -96,14 +95,4 @@ fn a_leader_whose_pressure_rises_fast_hands_over_before_it_rejects_a_write() {
     set_pressure(&mut trio, leader, 1500);
     let next = trio.leader(group()).expect("a transfer takes a few messages");
     assert!(next != leader && is_written(&mut trio, next, "k"));
-}
-
-#[test]
-fn before_the_upgrade_is_finished_a_leader_uses_its_own_pressure_and_reports_no_limit() {
-    let (mut trio, leader, _) = stable_cluster(Level::OVERLAPPING_PLAN_RECOVERY);
-    set_pressure(&mut trio, leader, 1000);
-    assert_eq!(
-        write(&mut trio, leader, "k", "v"),
-        Reply::Rejected(Rejection::Overloaded(Overload::FlowControl))
-    );
 }

@@ -480,7 +480,7 @@ fn quotes_around_an_idempotency_key_are_ignored_across_the_upgrade() {
 fn a_retried_batch_has_the_same_read_limit() {
     let mut partition = Partition::default();
     partition.write("long", put(&"x".repeat(1 << 20), Lifetime::Unlimited));
-    let idempotency_key = idempotency_key("b", 0).map(|it| it.for_batch(crate::Level::NEWEST));
+    let idempotency_key = idempotency_key("b", 0).map(IdempotencyKey::for_batch);
     let reads = vec![Write { idempotency_key, ..write("long", Action::Read) }; 40];
     for repeated in [false, true] {
         let outcome = partition.apply(Command::Batch(reads.clone()));
@@ -501,7 +501,7 @@ fn a_retried_batch_stops_reading_when_changed_values_exceed_the_limit() {
         partition.write(key, put(&"x".repeat(8 << 10), Lifetime::Unlimited));
     }
 
-    let idempotency_key = idempotency_key("b", 0).map(|it| it.for_batch(crate::Level::NEWEST));
+    let idempotency_key = idempotency_key("b", 0).map(IdempotencyKey::for_batch);
     let read = |key| Write { idempotency_key: idempotency_key.clone(), ..write(key, Action::Read) };
     let reads = [vec![read("stays")], vec![read("grows"); 40], vec![read("stays")]].concat();
     partition.apply(Command::Batch(reads.clone()));

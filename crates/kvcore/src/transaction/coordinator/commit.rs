@@ -38,11 +38,7 @@ impl Coordinator {
             starts_ttls |= self.priority.is_some() && part.writes.iter().any(has_ttl);
             tickets.push((part.partition, *ticket));
             if let Some(idempotency) = &mut idempotency {
-                let to_store = |result: &WriteResult| match result {
-                    WriteResult::Read(_) if !idempotency.key.is_packed => WriteResult::Read(None),
-                    _ => result.clone(),
-                };
-                let results = with_final_versions(results.iter().map(to_store).collect(), None);
+                let results = with_final_versions(results.clone(), None);
                 idempotency.results.extend(part.positions.iter().copied().zip(results));
             }
         }
@@ -102,13 +98,6 @@ impl Coordinator {
             ) => Outcome::ReadLimit,
             Ok(TransactionOutcome::Failed(failure)) => Outcome::Failed(failure),
             Ok(TransactionOutcome::Rejected(error)) => Outcome::Rejected(error),
-            // A home that runs an earlier release returns its record as it is.
-            Ok(TransactionOutcome::Replayed(StoredResult::Batch(mut results)))
-                if self.idempotency.as_ref().is_some_and(|it| !it.key.is_packed) =>
-            {
-                packed::mark_reads_unknown(&mut results);
-                Outcome::Replayed(StoredResult::Batch(results))
-            }
             Ok(TransactionOutcome::Replayed(stored_result)) => Outcome::Replayed(stored_result),
             Err(StepError::Locked { is_overdue: false }) if !self.has_timed_out => {
                 return self.commit(actions);

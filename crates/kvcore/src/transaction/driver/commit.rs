@@ -19,7 +19,6 @@ use super::{
     ATTEMPT_TIMEOUT, Allowance, BACKOFF_MAX, BACKOFF_MIN, CallError, Cluster, LockWait,
     admission_deadline, cleanup,
 };
-use crate::level::Level;
 use crate::partition::transaction::{Priority, TransactionCommand, TransactionId, lock_hash};
 use crate::partition::{Command, Write, WriteOutcome};
 use crate::stamp::Stamp;
@@ -91,7 +90,7 @@ pub(super) async fn coordinate<C: Cluster>(
 
     if let Some(reservation) = reservation.and_then(|mut guard| guard.reservation.take()) {
         coordinator = coordinator.replacing(reservation);
-    } else if coordinator.may_move_home() && cluster.level() >= Level::WOUND_WAIT {
+    } else if coordinator.may_move_home() {
         // The home takes no locks, so its keys do not make transactions run one at a time.
         let keys: Vec<_> = coordinator.keys().map(|(it, key)| (it, lock_hash(key))).collect();
         let popular = cluster.with_state(|state| state.popularity.count(keys));
@@ -201,11 +200,8 @@ impl<C: Cluster> Run<'_, C> {
                 Either::Left((None, _)) => break,
                 Either::Right(_) if cluster.now() >= cutoff => self.time_out(),
                 Either::Right(_) => {
-                    if cluster.level() >= Level::WOUND_WAIT {
-                        let actions =
-                            [self.coordinator.renew(), self.coordinator.upgrade()].concat();
-                        self.execute(actions);
-                    }
+                    let renewals = self.coordinator.renew();
+                    self.execute(renewals);
                     timer.set(next_timer());
                 }
             }
@@ -220,7 +216,7 @@ impl<C: Cluster> Run<'_, C> {
         let cluster = &**self.cluster;
         let is_wide = self.coordinator.has_several_participants()
             || self.coordinator.keys().count() > UNLATCHED_OPERATIONS_MAX;
-        if !is_wide || cluster.level() < Level::WOUND_WAIT {
+        if !is_wide {
             return true;
         }
         let keys = self.coordinator.keys_to_lock().map(lock_hash).collect();
@@ -264,13 +260,13 @@ impl<C: Cluster> Run<'_, C> {
             state.sequence += 1;
             (state.ids.next(now_ms, random), state.sequence)
         });
-        if self.cluster.level() >= Level::WOUND_WAIT {
-            let coordinator = self.cluster.node();
-            self.coordinator.prioritize(Priority { timestamp_ms: now_ms, coordinator, sequence });
-            if self.coordinator.has_several_participants() {
-                self.listen_for_wound(id);
-            }
+
+        let coordinator = self.cluster.node();
+        self.coordinator.prioritize(Priority { timestamp_ms: now_ms, coordinator, sequence });
+        if self.coordinator.has_several_participants() {
+            self.listen_for_wound(id);
         }
+
         self.coordinator.limit_reads(self.budget.bytes);
         let actions = self.coordinator.begin(id);
         self.execute(actions);

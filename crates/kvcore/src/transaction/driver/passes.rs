@@ -18,7 +18,6 @@ use futures_util::future::{join, join_all};
 use super::read_budget::ReadBudget;
 use super::{Allowance, BACKOFF_MAX, BACKOFF_MIN, CallError, Cluster, admission_deadline, commit};
 use crate::group::LOCK_WAIT_MAX;
-use crate::level::Level;
 use crate::partition::transaction::Holder;
 use crate::partition::{Action, Record, RecordHead, Write, WriteResult};
 use crate::transaction::reads::{
@@ -28,8 +27,8 @@ use crate::transaction::runtime::{Observation, cutoff, millis, timeout_at};
 use crate::transaction::serve::lock_deadline;
 use crate::transaction::{Outcome, Transaction};
 
-/// A transaction delays writes after this many passes, or takes locks below feature level 16. It
-/// takes four to notice a commit, wait for its writes, and confirm them.
+/// A transaction delays writes after this many passes. It takes four to notice a commit,
+/// wait for its writes, and confirm them.
 const OPTIMISTIC_PASSES: u32 = 4;
 /// The further passes beside transactions. Those leave gaps between their commits, and a delay holds up
 /// their whole queue.
@@ -61,7 +60,6 @@ pub async fn read<C: Cluster>(
         transaction: ReadOnlyTransaction::new(writes.clone(), cluster.partitioner()?),
         values,
         deadline,
-        is_nonblocking: cluster.level() >= Level::NONBLOCKING_READS,
         previous: Vec::new(),
         is_uncommitted: BTreeMap::new(),
         delay: None,
@@ -110,7 +108,7 @@ pub async fn read<C: Cluster>(
             reader.resume_writes();
             continue;
         }
-        if reader.is_nonblocking && passes < DELAYING_PASSES {
+        if passes < DELAYING_PASSES {
             reader.delay_writes(DELAY_MIN + 2 * cluster.now().duration_since(began));
             continue;
         }
@@ -173,7 +171,6 @@ struct Reader<'a, C: Cluster> {
     transaction: ReadOnlyTransaction,
     values: Values,
     deadline: Instant,
-    is_nonblocking: bool,
     /// The last complete pass, if any. It lacks the values of the keys that it has found changed.
     previous: Vec<SnapshotRead>,
     /// What the homes have reported since the pass before that one.
@@ -319,7 +316,7 @@ impl<C: Cluster> Reader<'_, C> {
         let wait_for: Vec<_> =
             holders.filter(|it| self.may_have_committed(it)).map(|it| it.id).collect();
         let mut request = SnapshotRequest { delay: self.delay, ..parts[part].request(needs_value) };
-        if self.is_nonblocking && parts.len() > 1 {
+        if parts.len() > 1 {
             let is_complete = wait_for.is_empty() && !request.has_values();
             request.known = previous.filter(|_| is_complete).map(SnapshotRead::known_state);
             request.locks = LockPolicy::Report { wait_for };

@@ -11,7 +11,6 @@ use placement::PartitionId;
 
 use super::{Replica, Store, as_leader};
 use crate::group::LOCK_WAIT_MAX;
-use crate::level::Level;
 use crate::partition::Command;
 use crate::partition::transaction::{Decision, Holder, Lock, TransactionCommand, TransactionId};
 use crate::read_gate::ReadGate;
@@ -115,7 +114,7 @@ pub(super) async fn pass_or_wait<S: Store>(
 ) -> Result<bool, Rejection> {
     let attempts: Vec<Holder> = holders.values().map(|(_, lock)| (*lock).into()).collect();
     let confirmed = async {
-        if are_live && store.level() >= Level::NONBLOCKING_READS {
+        if are_live {
             store.sleep_until(store.now() + QUERY_HOME_AFTER).await;
             let queries = attempts.into_iter().map(|holder| store.query_home(holder, until));
             if !join_all(queries).await.contains(&false) {

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use futures_util::future::{join, join_all, join3};
 use kvapi::batch::{OpResult, is_for_now};
 use kvapi::{Problem, ProblemCode};
-use kvcore::Level;
 use kvcore::partition::{
     Action, Command, IdempotencyError, Lifetime, SingleOutcome, Write, WriteOutcome, WriteResult,
 };
@@ -49,7 +48,6 @@ struct Part {
 
 struct Batch<'a> {
     calls: Calls<'a>,
-    level: Level,
     grouped_keys: Vec<Bytes>,
     grouped_records: OnceCell<RecordsByKey>,
     results: Mutex<Vec<OpResult>>,
@@ -68,13 +66,11 @@ pub(super) async fn execute(
     ticket: &Ticket,
 ) -> Vec<OpResult> {
     let mut remaining = writes.len();
-    let level = calls.app.service().view().map_or(Level::INITIAL, |view| view.state.level);
-    let parts = split(&calls, writes, level);
+    let parts = split(&calls, writes);
 
     let reads = parts.iter().flat_map(|part| &part.grouped_reads);
     let batch = Batch {
         calls,
-        level,
         grouped_keys: reads.map(|read| read.write.key.clone()).collect(),
         grouped_records: OnceCell::new(),
         results: Mutex::new(vec![OpResult::default(); remaining]),
@@ -93,7 +89,7 @@ pub(super) async fn execute(
     batch.results.into_inner()
 }
 
-fn split(calls: &Calls<'_>, writes: Vec<Write>, level: Level) -> Vec<Part> {
+fn split(calls: &Calls<'_>, writes: Vec<Write>) -> Vec<Part> {
     let mut by_key: BTreeMap<Bytes, Vec<Operation>> = BTreeMap::new();
     for (index, write) in writes.into_iter().enumerate() {
         let operations = by_key.entry(write.key.clone()).or_insert_with(|| Vec::with_capacity(1));
@@ -112,7 +108,7 @@ fn split(calls: &Calls<'_>, writes: Vec<Write>, level: Level) -> Vec<Part> {
         let first = &operations[0].write;
         if may_group && first.action == Action::Read {
             part.grouped_reads.extend(operations);
-        } else if may_group && level >= Level::MULTI_KEY_SERIES && part.can_group(first) {
+        } else if may_group && part.can_group(first) {
             part.grouped_bytes += first.size();
             part.grouped_writes.extend(operations);
         } else {
@@ -254,8 +250,7 @@ impl PartRun<'_> {
     /// Collects the writes to a key that can share a command with `first`.
     fn collect_run(&self, first: Operation, rest: &mut VecDeque<Operation>) -> Vec<Operation> {
         let mut bytes = first.write.size();
-        let may_share = self.batch.level >= Level::WRITE_SERIES
-            && !self.batch.calls.app.service().is_over_quota(&first.write.key);
+        let may_share = !self.batch.calls.app.service().is_over_quota(&first.write.key);
         let mut run = vec![first];
 
         while may_share && let Some(next) = rest.pop_front() {
@@ -279,10 +274,6 @@ impl PartRun<'_> {
     async fn write_run(&self, run: &[Operation]) -> Vec<OpResult> {
         let app = self.batch.calls.app;
         let command = command_of(run.iter().map(|operation| operation.write.clone()).collect());
-        if let Err(rejection) = app.require_level(command.since(), "this operation") {
-            return vec![failure(rejection.into_problem()); run.len()];
-        }
-
         let is_idempotent = command.is_idempotent();
         match self.batch.calls.write(command, &self.ticket).await {
             Ok(outcomes) => outcomes.into_iter().map(result_of).collect(),
@@ -311,8 +302,7 @@ fn may_concern_one_key(error: &RequestError) -> bool {
     )
 }
 
-/// Builds the command for a run of writes. Plain puts and deletes use the oldest commands, which
-/// every feature level supports.
+/// Builds the command for a run of writes. Plain puts and deletes have shorter commands.
 fn command_of(mut writes: Vec<Write>) -> Command {
     if writes.len() != 1 {
         return Command::Series(writes);

@@ -1,7 +1,6 @@
 //! The idempotency records of atomic batches.
 
 use super::*;
-use crate::level::Level;
 use crate::partition::idempotency::IDEMPOTENCY_RECORDS_MAX;
 use crate::partition::{IdempotencyError, IdempotencyKey};
 
@@ -18,8 +17,15 @@ fn key(text: &str) -> IdempotencyKey {
     }
 }
 
-fn batch(level: Level, mut writes: Vec<Write>) -> Command {
-    writes[0].idempotency_key = Some(key("batch").for_batch(level));
+fn batch(mut writes: Vec<Write>) -> Command {
+    writes[0].idempotency_key = Some(key("batch").for_batch());
+    Command::Batch(writes)
+}
+
+/// Returns a batch as logs from before feature level 16 have it.
+fn unpacked_batch(mut writes: Vec<Write>) -> Command {
+    let key = IdempotencyKey { is_packed: false, ..key("batch").for_batch() };
+    writes[0].idempotency_key = Some(key);
     Command::Batch(writes)
 }
 
@@ -38,7 +44,7 @@ fn a_replay_returns_small_and_unchanged_values_and_the_versions_of_others() {
     partition.write(put("large", &"x".repeat(5000)));
     let writes =
         vec![get("large"), get("job"), get("new"), on("job", Action::Delete), put("new", "v")];
-    let command = batch(Level::NEWEST, writes);
+    let command = batch(writes);
     let mut first = results(partition.apply(command.clone()));
     assert_eq!(results(partition.apply_without_effect(command.clone())), first);
     first[0] = WriteResult::ReadOmitted(partition.record("large").unwrap().head());
@@ -51,9 +57,9 @@ fn an_older_record_keeps_its_weight_and_its_reads_are_unknown() {
     let mut partition = Partition::new();
     partition.write(put("job", "payload"));
     let writes = vec![get("job"), on("job", Action::Delete)];
-    partition.apply(batch(Level::TRANSACTIONS, writes.clone()));
+    partition.apply(unpacked_batch(writes.clone()));
     assert_eq!(partition.state.idempotency_records, 2);
-    assert_eq!(results(partition.apply(batch(Level::NEWEST, writes)))[0], WriteResult::ReadSkipped);
+    assert_eq!(results(partition.apply(batch(writes)))[0], WriteResult::ReadSkipped);
     partition.at(START_MS + 100).sweep();
     assert_eq!(partition.state.idempotency_records, 0);
 }
@@ -68,7 +74,7 @@ fn a_record_weighs_by_its_bytes_and_keeps_no_values_once_half_the_limit_is_used(
         let mut partition = Partition::new();
         partition.write(put("k", &"x".repeat(4000)));
         partition.state.idempotency_records = before;
-        partition.apply(batch(Level::NEWEST, writes));
+        partition.apply(batch(writes));
         assert_eq!(partition.state.idempotency_records, before + weight);
         partition.at(START_MS + 100).sweep();
         assert_eq!(partition.state.idempotency_records, before);
@@ -79,7 +85,7 @@ fn a_record_weighs_by_its_bytes_and_keeps_no_values_once_half_the_limit_is_used(
 fn batches_leave_a_share_of_the_limit_to_single_writes() {
     let mut partition = Partition::new();
     partition.state.idempotency_records = IDEMPOTENCY_RECORDS_MAX / 10 * 9;
-    let outcome = partition.apply_without_effect(batch(Level::NEWEST, vec![put("k", "v")]));
+    let outcome = partition.apply_without_effect(batch(vec![put("k", "v")]));
     assert_eq!(outcome, WriteOutcome::Rejected(IdempotencyError::Full));
     assert!(
         partition.write(Write { idempotency_key: Some(key("one")), ..put("k", "v") }).is_success()
