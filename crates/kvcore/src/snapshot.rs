@@ -28,30 +28,18 @@ pub struct SnapshotManifest {
     pub configuration: Configuration,
     /// The partition's metadata at the snapshot's index.
     pub state: PartitionState,
-    /// Number of chunks.
+    /// Unused, like `checksum` and `system_chunks`, in a streamed snapshot.
     pub chunks: u32,
-    /// The total size of all chunks.
+    /// The estimated size of all chunks.
     pub bytes: u64,
-    /// xxh3-128 over the checksums of the chunks, in order.
     pub checksum: u128,
-    /// The number of trailing chunks that hold system rows, which clients cannot see.
     #[serde(with = "Since::<3>")]
     pub system_chunks: u32,
     /// The most recent term ranges up to the snapshot's index.
     #[serde(with = "Since::<8>")]
     pub term_ranges: Vec<TermRange>,
-    /// Whether the source streams the snapshot without measuring it first. If so, `bytes` is an
-    /// estimate, and the chunk counts and the checksum are zero. One empty chunk then ends the
-    /// records, and a second ends the system rows.
+    /// Every node streams its snapshots: one empty chunk ends the records, and a second ends the system
+    /// rows. Only a transfer that an old release has left on disk lacks this flag.
     #[serde(with = "Since::<10>")]
     pub is_streamed: bool,
-}
-
-impl SnapshotManifest {
-    /// Returns the index of the first chunk with system rows, or the number of chunks if there are
-    /// no system rows.
-    #[must_use]
-    pub fn first_system_chunk(&self) -> u32 {
-        self.chunks.saturating_sub(self.system_chunks)
-    }
 }

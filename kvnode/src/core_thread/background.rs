@@ -41,7 +41,7 @@ use crate::runtime::fatal::AbortOnPanic;
 pub(super) enum Job {
     FetchEntries { group: GroupId, low: LogIndex, high: LogIndex, bytes_max: u64 },
     FindExpired { group: GroupId, generation: Generation, times_ms: (u64, u64), rows_max: usize },
-    BuildSnapshot { group: GroupId, is_streamed: bool },
+    BuildSnapshot { group: GroupId },
     DropSnapshot { id: SnapshotId },
     EstimateSize { partition: PartitionId, generation: Generation },
     SweepGeneration { partition: PartitionId, generation: Generation },
@@ -153,7 +153,7 @@ impl Background {
         match &job {
             Job::FetchEntries { .. }
             | Job::FindExpired { .. }
-            | Job::BuildSnapshot { is_streamed: true, .. }
+            | Job::BuildSnapshot { .. }
             | Job::EstimateSize { .. }
             | Job::DropSnapshot { .. } => self.log.start(job),
             Job::ComputeDigest(request) => {
@@ -164,9 +164,7 @@ impl Background {
                     Priority::Scrub => self.scrub.start(job),
                 }
             }
-            Job::BuildSnapshot { is_streamed: false, .. }
-            | Job::SweepGeneration { .. }
-            | Job::ReclaimLog { .. } => self.bulk.start(job),
+            Job::SweepGeneration { .. } | Job::ReclaimLog { .. } => self.bulk.start(job),
         }
     }
 }
@@ -298,8 +296,8 @@ impl WorkerContext {
             Job::FindExpired { group, generation, times_ms, rows_max } => {
                 self.find_expired(group, generation, times_ms, rows_max);
             }
-            Job::BuildSnapshot { group, is_streamed } => {
-                let snapshot = self.build(group, is_streamed).map(Box::new);
+            Job::BuildSnapshot { group } => {
+                let snapshot = self.build(group).map(Box::new);
                 self.core.deliver_blocking(Event::SnapshotBuilt { group, snapshot });
             }
             Job::DropSnapshot { id } => self.snapshots.discard(id),
@@ -437,21 +435,12 @@ impl WorkerContext {
         self.digests.contains(request.group, request.index)
     }
 
-    fn build(&self, group: GroupId, is_streamed: bool) -> Option<BuiltSnapshot> {
-        let mut pace = |bytes: usize| {
-            self.core.pacer().pace_thread(bytes as u64, || !self.is_stopping());
-            if self.is_stopping() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        };
-        let built = match is_streamed {
-            true => self.snapshots.open(group, self.node),
-            false => self.snapshots.measure(group, self.node, &mut pace),
-        };
-        match built {
+    fn build(&self, group: GroupId) -> Option<BuiltSnapshot> {
+        match self.snapshots.open(group, self.node) {
             Ok(built) => {
                 self.log_build_result(group, None);
                 Some(built)
             }
-            Err(_) if self.is_stopping() => None,
             Err(error) => {
                 if let BuildError::Storage(error) = &error
                     && !error.is_out_of_space()

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use kvapi::alarms::AlarmKind;
 use kvcore::event::Alarm;
 use kvcore::message::{InvalidMessage, PeerMessage};
-use kvcore::{Effect, Event, GroupId, Level, Rejection, Reply, ShardId};
+use kvcore::{Effect, Event, GroupId, Rejection, Reply, ShardId};
 use metrics::counter;
 use migration::Plan;
 use placement::NodeId;
@@ -116,10 +116,6 @@ impl Executor {
         }
     }
 
-    fn level(&self) -> Level {
-        self.view.with(|view| view.map_or(Level::INITIAL, |view| view.state.level))
-    }
-
     /// Executes one effect. All cuts of a turn share `cut_point`.
     fn execute_one(
         &mut self,
@@ -140,8 +136,6 @@ impl Executor {
                     LoadReport::rejected(limit);
                 }
                 let timings = commit_times.and_then(|steps| WriteTimings::of(&steps, clock::now()));
-                // Nodes below feature level 2 cannot decode timings.
-                let timings = timings.filter(|_| self.level() >= Level::DETAILED_REPORTS);
                 self.replies.add(to, reply, timings);
             }
             Effect::Sync { sync } => self.sync.request(sync),
@@ -155,8 +149,7 @@ impl Executor {
             Effect::HealthChanged(health) => self.core.health().set_verdicts(health),
             Effect::LoadChanged(load) => self.load.iter_mut().for_each(|it| it.changed(load)),
             Effect::BuildSnapshot { group } => {
-                let is_streamed = self.level() >= Level::STREAMED_SNAPSHOTS;
-                self.background.start(Job::BuildSnapshot { group, is_streamed });
+                self.background.start(Job::BuildSnapshot { group });
             }
             Effect::DropSnapshot { group: _, manifest } => {
                 self.background.start(Job::DropSnapshot { id: manifest.id });

@@ -123,8 +123,6 @@ struct Transfer {
     source: NodeId,
     id: SnapshotId,
     generation: Generation,
-    /// An upper bound on the number of chunks.
-    chunks: u32,
     /// The average size of a chunk.
     chunk_bytes: u64,
     budget: ReceiveBudget,
@@ -190,7 +188,7 @@ fn is_out_of_space(error: &InstallError) -> bool {
         | InstallError::OutOfOrder { .. }
         | InstallError::Chunk { .. }
         | InstallError::Incomplete { .. }
-        | InstallError::Mismatch
+        | InstallError::AfterEnd
         | InstallError::Failed => false,
     }
 }
@@ -313,16 +311,12 @@ impl Fetcher {
 
         let bytes = manifest.bytes;
         let full_chunk = self.parts.database.settings().snapshot_chunk_bytes as u64;
-        let (chunks, chunk_bytes) = match manifest.is_streamed {
-            true => (u32::MAX, full_chunk.min(bytes / WINDOW as u64)),
-            false => (manifest.chunks, bytes.div_ceil(u64::from(manifest.chunks.max(1)))),
-        };
+        let chunk_bytes = full_chunk.min(bytes / WINDOW as u64);
         let transfer = Transfer {
             group,
             source: manifest.source,
             id: manifest.id,
             generation,
-            chunks,
             chunk_bytes,
             budget: budget.clone(),
             allowance,
@@ -343,7 +337,7 @@ impl Fetcher {
 
         let mut forecast =
             Forecast { chunk_bytes: chunk_bytes as usize, is_uncertain: bytes > full_chunk };
-        while !installer.is_complete() && installer.resume_point() < chunks {
+        while !installer.is_complete() {
             let next = installer.resume_point();
             if next > 0 {
                 let left = disk_bytes_left(bytes, installer.bytes(), installer.bytes_on_disk());
@@ -390,7 +384,7 @@ impl Fetcher {
         }
 
         let first = installer.resume_point();
-        let end = if is_probing || forecast.is_uncertain { first + 1 } else { transfer.chunks };
+        let end = if is_probing || forecast.is_uncertain { first + 1 } else { u32::MAX };
         let until = Instant::now() + ROUND;
         let mut next = first;
         let mut largest = 0_usize;

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use kvcore::{Generation, SnapshotId};
 use thiserror::Error;
-use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+use xxhash_rust::xxh3::xxh3_128;
 
 use kvcore::partition::RecordHead;
 
@@ -101,11 +101,6 @@ impl ChunkWriter {
     }
 }
 
-/// Returns the checksum of a locally built chunk.
-pub(super) fn checksum_of(chunk: &[u8]) -> &[u8; CHECKSUM_BYTES] {
-    chunk.last_chunk().expect("a finished chunk ends with its checksum")
-}
-
 /// Returns the total length of a chunk according to its header.
 pub(super) fn chunk_length(header: &[u8; HEADER_BYTES]) -> u64 {
     let body = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
@@ -185,24 +180,4 @@ fn take_part<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (part, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize)?;
     *rest = after;
     Some(part)
-}
-
-/// Running totals of a snapshot. The checksum is the xxh3-128 of the chunk checksums, in order.
-#[derive(Default)]
-pub(super) struct Total {
-    hasher: Xxh3,
-    pub(super) chunks: u32,
-    pub(super) bytes: u64,
-}
-
-impl Total {
-    pub(super) fn add(&mut self, checksum: &[u8; CHECKSUM_BYTES], bytes: usize) {
-        self.hasher.update(checksum);
-        self.chunks += 1;
-        self.bytes += bytes as u64;
-    }
-
-    pub(super) fn checksum(&self) -> u128 {
-        self.hasher.digest128()
-    }
 }

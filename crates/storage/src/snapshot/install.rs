@@ -14,7 +14,7 @@ use super::super::database::Database;
 use super::super::error::StorageError;
 use super::super::keys;
 use super::super::options;
-use super::chunk::{CHECKSUM_BYTES, ChunkDamage, KeyAndRecord, Section, Total, VerifiedChunk};
+use super::chunk::{CHECKSUM_BYTES, ChunkDamage, KeyAndRecord, Section, VerifiedChunk};
 use super::ingest::{Ingestion, ingest, reject_used_generation};
 use super::partial::{self, FileEntry, Header, PartialSnapshot};
 
@@ -47,9 +47,9 @@ pub enum InstallError {
         /// The number of chunks received.
         found: u32,
     },
-    /// The chunks are intact but do not match the manifest: start over.
-    #[error("the chunks do not match the manifest")]
-    Mismatch,
+    /// The source has sent a chunk after the last one: start over.
+    #[error("a chunk follows the end of the snapshot")]
+    AfterEnd,
     /// An earlier error left the files incomplete: start over.
     #[error("the installation failed earlier and cannot continue")]
     Failed,
@@ -78,7 +78,9 @@ pub struct SnapshotInstaller {
     chunk_bytes: u64,
     last_key: Option<Vec<u8>>,
     key: Vec<u8>,
-    total: Total,
+    /// The number of chunks received, and their size.
+    chunks: u32,
+    bytes: u64,
     /// The section of the next chunk, and that of the current table file.
     section: Section,
     file_section: Section,
@@ -127,7 +129,8 @@ impl SnapshotInstaller {
             chunk_bytes: 0,
             last_key: None,
             key: Vec::new(),
-            total: Total::default(),
+            chunks: 0,
+            bytes: 0,
             section: Section::Records,
             file_section: Section::Records,
             saved_at: Instant::now(),
@@ -141,17 +144,14 @@ impl SnapshotInstaller {
     /// Accounts for the complete table files, and replays the chunks in the tail.
     fn resume(&mut self) -> Result<(), InstallError> {
         for file in &self.partial.files {
-            for checksum in &file.checksums {
-                self.total.add(checksum, 0);
-            }
-            self.total.bytes += file.chunk_bytes;
+            self.chunks +=
+                u32::try_from(file.checksums.len()).expect("journal records are bounded");
+            self.bytes += file.chunk_bytes;
             self.last_key = Some(file.last_key.clone()).filter(|key| !key.is_empty());
-            let is_measured_system = self.total.chunks > self.manifest.first_system_chunk();
-            if file.is_system || (is_measured_system && !self.manifest.is_streamed) {
+            if file.is_system {
                 self.section = Section::System;
             }
         }
-        self.advance(false);
         let mut bad = None;
         while let Some(bytes) = self.partial.next_tail_chunk()? {
             match self.check(&bytes) {
@@ -172,7 +172,7 @@ impl SnapshotInstaller {
     /// Returns the number of the next chunk, at which an interrupted transfer resumes.
     #[must_use]
     pub fn resume_point(&self) -> u32 {
-        self.total.chunks
+        self.chunks
     }
 
     /// Returns whether all chunks have been received.
@@ -184,7 +184,7 @@ impl SnapshotInstaller {
     /// Returns the total size of the received chunks.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.total.bytes
+        self.bytes
     }
 
     /// Returns the size of the table files written so far.
@@ -205,7 +205,7 @@ impl SnapshotInstaller {
         if self.failed {
             return Err(InstallError::Failed);
         }
-        let expected = self.total.chunks;
+        let expected = self.chunks;
         if number != expected {
             return Err(InstallError::OutOfOrder { expected, found: number });
         }
@@ -229,7 +229,7 @@ impl SnapshotInstaller {
         &self,
         bytes: &'a [u8],
     ) -> Result<(VerifiedChunk<'a>, Vec<KeyAndRecord<'a>>), InstallError> {
-        let number = self.total.chunks;
+        let number = self.chunks;
         let rejected = |source| InstallError::Chunk { number, source };
         let chunk = VerifiedChunk::parse(bytes).map_err(rejected)?;
         if chunk.id != self.manifest.id {
@@ -239,28 +239,11 @@ impl SnapshotInstaller {
             return Err(InstallError::OutOfOrder { expected: number, found: chunk.number });
         }
         if self.is_complete() {
-            return Err(InstallError::Mismatch);
+            return Err(InstallError::AfterEnd);
         }
         let are_records = self.section == Section::Records;
         let records = chunk.rows(self.last_key.as_deref(), are_records).map_err(rejected)?;
         Ok((chunk, records))
-    }
-
-    /// Advances to the section of the next chunk. In a streamed snapshot, an empty chunk `ends` a
-    /// section.
-    fn advance(&mut self, ends: bool) {
-        let next_chunk = self.total.chunks;
-        let section = match self.manifest.is_streamed {
-            true if ends => self.section.next(),
-            true => self.section,
-            false if next_chunk < self.manifest.first_system_chunk() => Section::Records,
-            false if next_chunk < self.manifest.chunks => Section::System,
-            false => Section::End,
-        };
-        if section != self.section {
-            self.section = section;
-            self.last_key = None;
-        }
     }
 
     fn write(
@@ -291,7 +274,8 @@ impl SnapshotInstaller {
             self.file_section = self.section;
         }
 
-        self.total.add(checksum, chunk_bytes);
+        self.chunks += 1;
+        self.bytes += chunk_bytes as u64;
         self.checksums.push(*checksum);
         self.chunk_bytes += chunk_bytes as u64;
 
@@ -310,7 +294,11 @@ impl SnapshotInstaller {
             self.keeps_tail = is_overdue;
         }
 
-        self.advance(records.is_empty());
+        // An empty chunk ends a section.
+        if records.is_empty() {
+            self.section = self.section.next();
+            self.last_key = None;
+        }
         Ok(())
     }
 
@@ -324,7 +312,7 @@ impl SnapshotInstaller {
             checksums: std::mem::take(&mut self.checksums),
             chunk_bytes: std::mem::take(&mut self.chunk_bytes),
             last_key: self.last_key.clone().unwrap_or_default(),
-            is_system: self.manifest.is_streamed && self.section == Section::System,
+            is_system: self.section == Section::System,
         })?;
         self.saved_at = Instant::now();
         Ok(())
@@ -346,16 +334,10 @@ impl SnapshotInstaller {
             return Err(InstallError::Failed);
         }
         if !self.is_complete() {
-            return Err(InstallError::Incomplete { found: self.total.chunks });
+            return Err(InstallError::Incomplete { found: self.chunks });
         }
         // Each chunk's checksum covers its snapshot ID and number, so a stream that has reached its
         // end is complete.
-        let sums = (self.total.bytes, self.total.checksum());
-        if !self.manifest.is_streamed && sums != (self.manifest.bytes, self.manifest.checksum) {
-            // None of the received data can be used.
-            partial::discard(self.partial.path())?;
-            return Err(InstallError::Mismatch);
-        }
         let last = self.close_file()?;
         let files = (0..self.partial.files.len()).map(|number| self.partial.file(number));
         let files = files.chain(last).collect();

@@ -51,7 +51,7 @@ pub(super) struct FileEntry {
     /// The total size of the file's chunks.
     pub chunk_bytes: u64,
     pub last_key: Vec<u8>,
-    /// In a streamed snapshot, whether the transfer has reached the system rows.
+    /// Whether the transfer has reached the system rows.
     #[serde(with = "Since::<10>")]
     pub is_system: bool,
 }

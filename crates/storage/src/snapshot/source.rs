@@ -1,7 +1,7 @@
 //! The source side of snapshots: the snapshots that this node offers, and reads of their chunks.
 
 use std::collections::{HashMap, VecDeque};
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ use super::super::error::StorageError;
 use super::super::keys::{self, DATA_PREFIX_BYTES, Family};
 use super::super::options;
 use super::super::read_point::ReadPoint;
-use super::chunk::{ChunkWriter, Section, Total, checksum_of};
+use super::chunk::{ChunkWriter, Section};
 
 /// Requests can be reordered by up to this many chunks. The skipped chunks are read too, and
 /// buffered until they are requested.
@@ -42,9 +42,6 @@ pub enum BuildError {
     /// No replica of the group is on this node.
     #[error("this node holds no replica of group {0}")]
     NoReplica(GroupId),
-    /// The caller canceled the snapshot.
-    #[error("the snapshot was abandoned")]
-    Stopped,
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
@@ -56,7 +53,7 @@ pub enum ChunkError {
     /// snapshot.
     #[error("snapshot {0} not found on this node")]
     NoSnapshot(SnapshotId),
-    /// The snapshot has fewer chunks, or the preceding chunks have not been requested.
+    /// The preceding chunks have not been requested.
     #[error("snapshot {id} has no chunk {number}")]
     NoChunk { id: SnapshotId, number: u32 },
     /// The replica's data cannot be read.
@@ -93,7 +90,6 @@ struct Source {
     partition: PartitionId,
     generation: Generation,
     chunk_bytes: usize,
-    is_streamed: bool,
     /// The start of each chunk, up to the first chunk that has not been read yet.
     starts: Vec<Start>,
     /// The store's write totals when the snapshot was offered.
@@ -120,7 +116,7 @@ impl Snapshots {
 
     /// Offers a partition's current state as a streamed snapshot. Reads no records.
     pub fn open(&self, group: GroupId, node: NodeId) -> Result<BuiltSnapshot, BuildError> {
-        let (source, mut built) = self.source(group, node, true)?;
+        let (source, mut built) = self.source(group, node)?;
         built.manifest.bytes = self.estimate_bytes(source.partition, source.generation);
         self.open.lock().insert(source.id, Arc::new(Mutex::new(source)));
         Ok(built)
@@ -130,37 +126,6 @@ impl Snapshots {
     #[must_use]
     pub fn estimate_bytes(&self, partition: PartitionId, generation: Generation) -> u64 {
         self.database.estimated_bytes(&CountedReplica { partition, generation })
-    }
-
-    /// Offers a partition's current state to receivers below feature level 10, which need its size
-    /// and checksum up front. Reads the whole partition. `pace` is called with the size of each
-    /// chunk; it may block, and may stop the read.
-    pub fn measure(
-        &self,
-        group: GroupId,
-        node: NodeId,
-        pace: &mut dyn FnMut(usize) -> ControlFlow<()>,
-    ) -> Result<BuiltSnapshot, BuildError> {
-        let (mut source, mut built) = self.source(group, node, false)?;
-        let mut total = Total::default();
-        source.starts[0] = source.skip_empty(source.starts[0].clone())?;
-        while let section @ (Section::Records | Section::System) = source.next_section() {
-            let chunk = source.read(source.starts.len() - 1)?;
-            total.add(checksum_of(&chunk), chunk.len());
-            built.manifest.system_chunks += u32::from(section == Section::System);
-            if pace(chunk.len()).is_break() {
-                return Err(BuildError::Stopped);
-            }
-        }
-        let manifest = &mut built.manifest;
-        manifest.chunks = total.chunks;
-        manifest.bytes = total.bytes;
-        // The time of this read must not count against the receiver.
-        source.written = self.database.written();
-        source.used_at = Instant::now();
-        manifest.checksum = total.checksum();
-        self.open.lock().insert(source.id, Arc::new(Mutex::new(source)));
-        Ok(built)
     }
 
     /// Reads a chunk. Repeated reads return the same bytes. May block on disk I/O.
@@ -221,12 +186,7 @@ impl Snapshots {
         costly.len()
     }
 
-    fn source(
-        &self,
-        group: GroupId,
-        node: NodeId,
-        is_streamed: bool,
-    ) -> Result<(Source, BuiltSnapshot), BuildError> {
+    fn source(&self, group: GroupId, node: NodeId) -> Result<(Source, BuiltSnapshot), BuildError> {
         let partition = group.partition().ok_or(BuildError::NotAPartition)?;
         let point = self.database.read_point();
         let (record, progress) = point.replica(group)?.ok_or(BuildError::NoReplica(group))?;
@@ -238,7 +198,6 @@ impl Snapshots {
             partition,
             generation: record.generation,
             chunk_bytes: self.database.settings().snapshot_chunk_bytes,
-            is_streamed,
             starts: vec![Start { section: Section::Records, key: None }],
             written: self.database.written(),
             is_started: false,
@@ -255,7 +214,7 @@ impl Snapshots {
             checksum: 0,
             system_chunks: 0,
             term_ranges: record.term_ranges,
-            is_streamed,
+            is_streamed: true,
         };
         Ok((source, BuiltSnapshot { position: progress.applied, manifest }))
     }
@@ -320,9 +279,8 @@ impl Source {
         }
         if self.starts.get(index).is_none_or(|start| start.section == Section::End) {
             // A receiver requests a few chunks before it sees that the stream has ended.
-            let beyond =
-                ServedChunk { bytes: ChunkWriter::new(id, number, 0).finish(), last: true };
-            return self.is_streamed.then_some(beyond).ok_or(ChunkError::NoChunk { id, number });
+            let bytes = ChunkWriter::new(id, number, 0).finish();
+            return Ok(ServedChunk { bytes, last: true });
         }
         let bytes = match ahead.take(id, index) {
             Some(bytes) => bytes,
@@ -361,23 +319,9 @@ impl Source {
         drop(rows);
         let bytes = chunk.finish();
         if index + 1 == self.starts.len() {
-            let next = Start { section, key };
-            self.starts.push(if self.is_streamed { next } else { self.skip_empty(next)? });
+            self.starts.push(Start { section, key });
         }
         Ok(bytes)
-    }
-
-    /// Advances `start` past empty sections, because a measured snapshot has no empty chunks.
-    fn skip_empty(&self, mut start: Start) -> Result<Start, StorageError> {
-        while start.section != Section::End {
-            let rows = self.point.scan_short(self.rest_of_section(&start));
-            if rows.valid() {
-                break;
-            }
-            self.point.check_end(&rows, "reading a partition")?;
-            start = Start { section: start.section.next(), key: None };
-        }
-        Ok(start)
     }
 
     fn rest_of_section(&self, start: &Start) -> keys::KeyRange {

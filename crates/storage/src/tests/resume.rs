@@ -1,6 +1,5 @@
 //! Incoming snapshots resume after an interruption.
 
-use std::assert_matches;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,9 +10,9 @@ use kvcore::snapshot::SnapshotManifest;
 use kvcore::storage::{Boot, PartialTransfer, WriteOp};
 use tempfile::TempDir;
 
-use super::snapshots::{FRESH, build, digest, measure, small, small_chunks, source};
+use super::snapshots::{FRESH, build, digest, small, small_chunks, source};
 use super::support::*;
-use crate::snapshot::{InstallError, SnapshotInstaller};
+use crate::snapshot::SnapshotInstaller;
 use crate::{Database, StorageSettings, StoreHandle};
 
 fn open_small(path: &Path) -> (Database, Boot) {
@@ -272,19 +271,4 @@ fn startup_discards_snapshots_that_cannot_be_resumed() {
     let (_, boot) = open_small(directory.path());
     assert_eq!(boot.partial_transfers, []);
     assert!(!incoming(directory.path()).exists());
-}
-
-#[test]
-fn a_complete_snapshot_with_a_wrong_checksum_is_discarded() {
-    let source = source(100);
-    let built = measure(&source);
-    let all = built.chunks();
-    let target = small();
-    let manifest = SnapshotManifest { checksum: 1, ..built.manifest };
-    let mut installer = begin_in(&target.database, &manifest);
-    for (number, chunk) in (0..).zip(&all) {
-        installer.add_chunk(number, chunk).unwrap();
-    }
-    assert_matches!(installer.finish().unwrap_err(), InstallError::Mismatch);
-    assert!(!incoming(target.directory.path()).exists());
 }

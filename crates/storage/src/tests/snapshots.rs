@@ -2,7 +2,6 @@
 
 use std::assert_matches;
 use std::fs;
-use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -80,13 +79,6 @@ pub fn build(fixture: &Fixture) -> Built {
     Built { manifest: snapshots.open(group(), node_id(1)).unwrap().manifest, snapshots }
 }
 
-/// Offers a measured snapshot, which nodes below feature level 10 need.
-pub fn measure(fixture: &Fixture) -> Built {
-    let snapshots = Snapshots::new(fixture.database.clone());
-    let built = snapshots.measure(group(), node_id(1), &mut |_| ControlFlow::Continue(()));
-    Built { manifest: built.unwrap().manifest, snapshots }
-}
-
 pub fn digest(database: &Database, generation: Generation) -> Digest {
     let state = progress(10).state;
     digest_at(&database.read_point(), generation, &state)
@@ -160,9 +152,9 @@ fn source_with_expiring_rows(records: u32) -> Fixture {
 
 #[test]
 fn system_rows_are_transferred_with_a_snapshot_and_swept_with_its_generation() {
-    for (records, is_streamed) in [(0, true), (50, true), (0, false), (50, false)] {
+    for records in [0, 50] {
         let source = source_with_expiring_rows(records);
-        let built = if is_streamed { build(&source) } else { measure(&source) };
+        let built = build(&source);
         let target = small();
         let chunks = built.chunks();
         // Use a new installer for each chunk, as after a restart.
@@ -196,44 +188,28 @@ fn a_digest_covers_system_rows() {
 
 #[test]
 fn an_installed_snapshot_has_its_sources_digest_despite_concurrent_writes() {
-    for offer in [build, measure] {
-        let mut source = source(500);
-        let before = digest(&source.database, Generation(1));
-        let built = offer(&source);
-        assert_eq!(built.manifest.state, progress(10).state);
-        assert_eq!(built.manifest.configuration, replica_record(1).configuration);
-        assert_eq!(built.manifest.source, node_id(1));
-        let target = small();
-        let mut installer = begin(&target, &built.manifest);
-        while !installer.is_complete() {
-            // Between any two chunks the source is overwritten, extended and flushed.
-            let number = installer.resume_point();
-            source.put(1, &(number * 17).to_be_bytes(), record(99, b"later"));
-            source.put(1, &(10_000 + number).to_be_bytes(), record(99, b"later"));
-            source.flush();
-            let chunk = built.snapshots.chunk(built.manifest.id, number).unwrap();
-            installer.add_chunk(number, &chunk.bytes).unwrap();
-            assert_eq!(chunk.last, installer.is_complete());
-        }
-        assert!(installer.resume_point() > 20);
-        installer.finish().unwrap();
-        assert_ne!(digest(&source.database, Generation(1)), before);
-        assert_eq!(digest(&target.database, FRESH), before);
+    let mut source = source(500);
+    let before = digest(&source.database, Generation(1));
+    let built = build(&source);
+    assert_eq!(built.manifest.state, progress(10).state);
+    assert_eq!(built.manifest.configuration, replica_record(1).configuration);
+    assert_eq!(built.manifest.source, node_id(1));
+    let target = small();
+    let mut installer = begin(&target, &built.manifest);
+    while !installer.is_complete() {
+        // Between any two chunks the source is overwritten, extended and flushed.
+        let number = installer.resume_point();
+        source.put(1, &(number * 17).to_be_bytes(), record(99, b"later"));
+        source.put(1, &(10_000 + number).to_be_bytes(), record(99, b"later"));
+        source.flush();
+        let chunk = built.snapshots.chunk(built.manifest.id, number).unwrap();
+        installer.add_chunk(number, &chunk.bytes).unwrap();
+        assert_eq!(chunk.last, installer.is_complete());
     }
-}
-
-#[test]
-fn a_measured_snapshot_has_the_size_and_checksum_of_its_chunks() {
-    let source = source_with_expiring_rows(100);
-    let built = measure(&source);
-    let (chunks, manifest) = (built.chunks(), &built.manifest);
-    assert!(manifest.system_chunks > 1 && !manifest.is_streamed);
-    assert_eq!(manifest.chunks as usize, chunks.len());
-    assert_eq!(manifest.bytes, chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>());
-    let sums: Vec<u8> = chunks.iter().flat_map(|it| it[it.len() - 16..].to_vec()).collect();
-    assert_eq!(manifest.checksum, xxh3_128(&sums));
-    let beyond = built.snapshots.chunk(manifest.id, manifest.chunks);
-    assert_matches!(beyond, Err(ChunkError::NoChunk { .. }));
+    assert!(installer.resume_point() > 20);
+    installer.finish().unwrap();
+    assert_ne!(digest(&source.database, Generation(1)), before);
+    assert_eq!(digest(&target.database, FRESH), before);
 }
 
 #[test]
@@ -332,12 +308,11 @@ fn an_installed_generation_is_durable_and_becomes_current_by_one_batch() {
 #[test]
 fn an_empty_partition_can_be_transferred() {
     let source = source(0);
-    for (built, chunks) in [(build(&source), 2), (measure(&source), 0)] {
-        assert_eq!((built.chunks().len(), built.manifest.bytes), (chunks, 0));
-        let target = Fixture::with_replica(1);
-        install(&target, &built.manifest, &built.chunks());
-        assert_eq!(digest(&target.database, FRESH), digest(&source.database, Generation(1)));
-    }
+    let built = build(&source);
+    assert_eq!((built.chunks().len(), built.manifest.bytes), (2, 0));
+    let target = Fixture::with_replica(1);
+    install(&target, &built.manifest, &built.chunks());
+    assert_eq!(digest(&target.database, FRESH), digest(&source.database, Generation(1)));
 }
 
 #[test]
@@ -403,32 +378,29 @@ fn a_bad_chunk_is_rejected_and_the_transfer_continues() {
 }
 
 #[test]
-fn an_incomplete_or_mismatching_snapshot_installs_nothing() {
+fn an_incomplete_or_overlong_snapshot_installs_nothing() {
     let source = source(200);
-    let built = measure(&source);
+    let built = build(&source);
     let chunks = built.chunks();
     let target = Fixture::with_replica(1);
     let empty = digest(&target.database, FRESH);
 
-    for built in [&build(&source), &built] {
-        let (mut installer, chunks) = (begin(&target, &built.manifest), built.chunks());
-        for (number, chunk) in (0..).zip(&chunks[..chunks.len() - 1]) {
-            installer.add_chunk(number, chunk).unwrap();
-        }
-        assert_matches!(installer.finish(), Err(InstallError::Incomplete { .. }));
-    }
-
-    let manifest = SnapshotManifest { checksum: 1, ..built.manifest.clone() };
-    let mut installer = begin(&target, &manifest);
-    for (number, chunk) in (0..).zip(&chunks) {
+    let mut installer = begin(&target, &built.manifest);
+    for (number, chunk) in (0..).zip(&chunks[..chunks.len() - 1]) {
         installer.add_chunk(number, chunk).unwrap();
     }
-    assert_matches!(installer.finish().unwrap_err(), InstallError::Mismatch);
+    assert_matches!(installer.finish(), Err(InstallError::Incomplete { .. }));
 
-    let manifest = SnapshotManifest { chunks: 1, ..built.manifest };
-    let mut installer = begin(&target, &manifest);
-    installer.add_chunk(0, &chunks[0]).unwrap();
-    assert_matches!(installer.add_chunk(1, &chunks[1]).unwrap_err(), InstallError::Mismatch);
+    let mut installer = begin(&target, &built.manifest);
+    let add_next = |installer: &mut SnapshotInstaller| {
+        let number = installer.resume_point();
+        installer
+            .add_chunk(number, &built.snapshots.chunk(built.manifest.id, number).unwrap().bytes)
+    };
+    while !installer.is_complete() {
+        add_next(&mut installer).unwrap();
+    }
+    assert_matches!(add_next(&mut installer), Err(InstallError::AfterEnd));
     drop(installer);
 
     assert_eq!(digest(&target.database, FRESH), empty);
@@ -478,20 +450,12 @@ fn a_snapshot_ends_with_its_process_and_ids_are_never_reused() {
 }
 
 #[test]
-fn a_build_can_be_stopped_and_leaves_nothing() {
+fn only_a_local_partition_has_a_snapshot() {
     let source = source(100);
-    let mut left = 3;
-    let mut pace = |_| {
-        left -= 1;
-        if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    };
     let snapshots = Snapshots::new(source.database.clone());
-    let stopped = snapshots.measure(group(), node_id(1), &mut pace);
-    assert_matches!(stopped, Err(BuildError::Stopped));
-    assert!(!source.database.has_readers());
-    let cluster = snapshots.measure(GroupId::CLUSTER, node_id(1), &mut pace);
+    let cluster = snapshots.open(GroupId::CLUSTER, node_id(1));
     assert_matches!(cluster, Err(BuildError::NotAPartition));
-    let no_replica = snapshots.measure(GroupId::from_raw(500), node_id(1), &mut pace);
+    let no_replica = snapshots.open(GroupId::from_raw(500), node_id(1));
     assert_matches!(no_replica, Err(BuildError::NoReplica(group)) if group.get() == 500);
 }
 
