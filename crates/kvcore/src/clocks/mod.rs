@@ -4,8 +4,6 @@
 //! - Absolute times are translated by the cluster's wall time, which only a majority of the nodes'
 //!   wall clocks can change ([`votes`]).
 //! - A node that was paused with its clocks catches up, and its earlier readings are suspect ([`pauses`]).
-//!
-//! Before feature level 18 there is no timeline, and durations follow the wall time too.
 
 mod own;
 mod pauses;
@@ -30,7 +28,6 @@ pub(crate) use self::timeline::ClusterTime;
 use self::timeline::Timeline;
 pub use self::timeline::{TimeCheckpoint, TimelineId, TimelineSample};
 use self::votes::Votes;
-use crate::level::Level;
 use crate::time::Time;
 
 /// Clocks that differ by at most this much agree.
@@ -105,7 +102,9 @@ pub(crate) struct Standing {
     pub node: NodeId,
     /// The number of nodes that are not evicted, including this node.
     pub members: usize,
-    pub level: Level,
+    /// Whether the node knows its cluster. Until then it starts no timeline, which could displace the
+    /// cluster's.
+    pub has_view: bool,
     /// When the current ring was activated, in Unix milliseconds.
     pub ring_activated_ms: u64,
     /// Whether the node leads a partition, which shows that it reaches enough nodes to serve.
@@ -292,8 +291,7 @@ impl Clocks {
     /// Brings the time in line with the peers'. Returns whether they should hear of it immediately.
     pub fn tick(&mut self, standing: Standing, now: Time) -> bool {
         let since = |holds: bool, since: Option<Time>| holds.then(|| since.unwrap_or(now));
-        let is_leader = standing.is_leader && standing.level >= Level::CLUSTER_CLOCK;
-        self.leading_since = since(is_leader, self.leading_since);
+        self.leading_since = since(standing.is_leader, self.leading_since);
         let is_in_contact = self.peer_walls(now).next().is_some();
         self.in_contact_since = since(is_in_contact, self.in_contact_since);
         self.recorded_ms = self.recorded_ms.max(standing.ring_activated_ms);
@@ -304,7 +302,7 @@ impl Clocks {
         let clocks = self.peer_walls(now).chain([own_ahead_ms]).collect();
         let votes = Votes::new(clocks, standing.members);
 
-        if standing.level < Level::CLUSTER_CLOCK {
+        if !standing.has_view {
             self.wall_ahead_ms = own_ahead_ms;
             self.certainty = Certainty::Provisional;
         } else if self.timeline.is_none() && !self.hears_of_timeline(now) {
@@ -356,9 +354,6 @@ impl Clocks {
         self.wall_ahead_ms = votes.first_guess(ahead_of(self.recorded_ms, now));
         if votes.are_complete() || votes.are_decisive() || self.has_waited(standing, now) {
             self.certainty = Certainty::Settled;
-            if standing.level < Level::TIMELINES && votes.are_decisive() {
-                self.own.hold_back_to(self.wall_ms(now), now);
-            }
         } else if votes.have_majority() {
             self.certainty = Certainty::Provisional;
         }
@@ -368,7 +363,7 @@ impl Clocks {
     /// peers waits until it has to serve.
     fn start_timeline_if_due(&mut self, standing: Standing, votes: &Votes, now: Time) -> bool {
         let is_needed = standing.is_leader && self.has_waited(standing, now);
-        let is_due = standing.level >= Level::TIMELINES && (votes.are_complete() || is_needed);
+        let is_due = votes.are_complete() || is_needed;
         if is_due {
             let id = TimelineId {
                 started_ms: self.wall_ms(now).max(self.recorded_ms).max(self.reached_ms),

@@ -1,6 +1,6 @@
 //! The local wall clock, and its steps.
 //!
-//! Without a timeline, each node holds back the forward steps of its own clock, unless they correct it to
+//! Until it has a timeline, a node holds back the forward steps of its own clock, unless they correct it to
 //! the cluster's time.
 
 use std::time::Duration;
@@ -82,16 +82,6 @@ impl OwnClock {
         }
         if outcome == StepOutcome::Accepted {
             self.reading = (unix_ms, now);
-        }
-    }
-
-    /// Treats a clock that is ahead of the cluster's time at the start like one that has just stepped.
-    pub fn hold_back_to(&mut self, cluster_ms: u64, now: Time) {
-        let by_ms = self.unix_ms(now).saturating_sub(cluster_ms);
-        if by_ms > STEP_MS && self.step.is_none() {
-            let by_ms = i64::try_from(by_ms).unwrap_or(i64::MAX);
-            self.step = Some((ClockStep { by_ms, outcome: StepOutcome::Pending }, now));
-            self.reading = (cluster_ms, now);
         }
     }
 

@@ -22,7 +22,6 @@ struct Machine {
 /// Nodes with unrelated monotonic clocks that exchange heartbeats.
 struct Machines {
     machines: Vec<Machine>,
-    level: Level,
     elapsed_ms: u64,
 }
 
@@ -31,7 +30,7 @@ fn node(number: usize) -> NodeId {
 }
 
 impl Machines {
-    fn start(level: Level, errors_ms: &[i64]) -> Self {
+    fn start(errors_ms: &[i64]) -> Self {
         let machine = |_| Machine {
             clocks: None,
             wall_error_ms: 0,
@@ -40,7 +39,7 @@ impl Machines {
             network: 0,
         };
         let machines = errors_ms.iter().map(machine).collect();
-        let mut all = Self { machines, level, elapsed_ms: 0 };
+        let mut all = Self { machines, elapsed_ms: 0 };
         errors_ms.iter().enumerate().for_each(|(number, error_ms)| all.boot(number, *error_ms));
         all.run(3);
         all
@@ -73,7 +72,7 @@ impl Machines {
                 let standing = Standing {
                     node: node(number),
                     members,
-                    level: self.level,
+                    has_view: true,
                     ring_activated_ms: 0,
                     is_leader: true,
                     is_replicated: true,
@@ -126,58 +125,50 @@ impl Machines {
         time_ms.checked_signed_diff(NOON + self.elapsed_ms).unwrap()
     }
 
-    /// Checks the errors of the wall time and of the timeline, if any, on all running nodes.
+    /// Checks the errors of the wall time and of the timeline on all running nodes.
     #[track_caller]
     fn check(&self, wall_error_ms: i64, timeline_error_ms: i64) {
         for number in (0..self.machines.len()).filter(|it| self.machines[*it].clocks.is_some()) {
             let wall_ms = self.error_ms(self.clocks(number).wall_ms(self.now(number, 0)));
             assert!((wall_ms - wall_error_ms).abs() <= TOLERANCE_MS, "{number}: wall {wall_ms}");
-            if self.level >= Level::TIMELINES {
-                let timeline_ms = self.error_ms(self.time(number, None).timeline_ms);
-                let is_right = (timeline_ms - timeline_error_ms).abs() <= TOLERANCE_MS;
-                assert!(is_right, "{number}: timeline {timeline_ms}");
-            }
+            let timeline_ms = self.error_ms(self.time(number, None).timeline_ms);
+            let is_right = (timeline_ms - timeline_error_ms).abs() <= TOLERANCE_MS;
+            assert!(is_right, "{number}: timeline {timeline_ms}");
         }
     }
 }
-
-const LEVELS: [Level; 2] = [Level::DIAGNOSTICS, Level::TIMELINES];
 
 #[test]
 fn a_minority_of_wrong_clocks_has_no_effect() {
-    for level in LEVELS {
-        for errors in [&[HOUR_MS, 0, 0][..], &[0, 0, -HOUR_MS], &[HOUR_MS, HOUR_MS, 0, 0, 0, 0]] {
-            let mut machines = Machines::start(level, errors);
-            machines.check(0, 0);
+    for errors in [&[HOUR_MS, 0, 0][..], &[0, 0, -HOUR_MS], &[HOUR_MS, HOUR_MS, 0, 0, 0, 0]] {
+        let mut machines = Machines::start(errors);
+        machines.check(0, 0);
 
-            // The wrong clocks gain no weight when a right one is gone.
-            let right = errors.iter().position(|error_ms| *error_ms == 0).unwrap();
-            machines.machines[right].clocks = None;
-            machines.run(90);
-            machines.check(0, 0);
-        }
-    }
-}
-
-#[test]
-fn corrections_during_a_rolling_reboot_do_not_make_a_wrong_majority() {
-    for level in LEVELS {
-        let mut machines = Machines::start(level, &[0; 3]);
-        for number in 0..3 {
-            machines.boot(number, -HOUR_MS);
-            machines.run(2);
-            machines.machines[number].wall_error_ms = 0;
-            machines.run(1);
-        }
-        machines.run(3);
+        // The wrong clocks gain no weight when a right one is gone.
+        let right = errors.iter().position(|error_ms| *error_ms == 0).unwrap();
+        machines.machines[right].clocks = None;
+        machines.run(90);
         machines.check(0, 0);
     }
 }
 
 #[test]
+fn corrections_during_a_rolling_reboot_do_not_make_a_wrong_majority() {
+    let mut machines = Machines::start(&[0; 3]);
+    for number in 0..3 {
+        machines.boot(number, -HOUR_MS);
+        machines.run(2);
+        machines.machines[number].wall_error_ms = 0;
+        machines.run(1);
+    }
+    machines.run(3);
+    machines.check(0, 0);
+}
+
+#[test]
 fn a_restarted_node_takes_the_time_from_its_only_peer() {
     for error_ms in [-HOUR_MS, -20_000, HOUR_MS] {
-        let mut machines = Machines::start(Level::TIMELINES, &[0; 3]);
+        let mut machines = Machines::start(&[0; 3]);
         machines.machines[1].clocks = None;
         machines.boot(2, error_ms);
         machines.run(30);
@@ -187,7 +178,7 @@ fn a_restarted_node_takes_the_time_from_its_only_peer() {
 
 #[test]
 fn a_step_of_all_clocks_moves_only_the_wall_time_and_forward_only_after_a_minute() {
-    let mut machines = Machines::start(Level::TIMELINES, &[0; 3]);
+    let mut machines = Machines::start(&[0; 3]);
     for (error_ms, seconds, wall_error_ms) in
         [(HOUR_MS, 55, 0), (HOUR_MS, 10, HOUR_MS), (-HOUR_MS, 4, -HOUR_MS), (0, 70, 0)]
     {
@@ -201,7 +192,7 @@ fn a_step_of_all_clocks_moves_only_the_wall_time_and_forward_only_after_a_minute
 
 #[test]
 fn one_fast_monotonic_clock_does_not_speed_up_the_timeline() {
-    let mut machines = Machines::start(Level::TIMELINES, &[0; 3]);
+    let mut machines = Machines::start(&[0; 3]);
     machines.machines[0].rate_per_mille = 1083;
     machines.run(600);
     machines.machines[0].clocks = None;
@@ -213,7 +204,7 @@ fn a_paused_minority_catches_up_however_many_nodes_are_down() {
     let cases: [(usize, &[usize], &[usize]); 4] =
         [(3, &[0], &[]), (3, &[0], &[1]), (5, &[0, 1], &[]), (5, &[0, 1], &[2, 3])];
     for (nodes, paused, down) in cases {
-        let mut machines = Machines::start(Level::TIMELINES, &vec![0; nodes]);
+        let mut machines = Machines::start(&vec![0; nodes]);
         down.iter().for_each(|number| machines.machines[*number].clocks = None);
         machines.pause(paused, 18);
         machines.run(15);
@@ -223,7 +214,7 @@ fn a_paused_minority_catches_up_however_many_nodes_are_down() {
 
 #[test]
 fn a_majority_outvotes_a_monotonic_clock_that_jumps_forward() {
-    let mut machines = Machines::start(Level::TIMELINES, &[0; 3]);
+    let mut machines = Machines::start(&[0; 3]);
     machines.machines[0].missed_ms = -HOUR_MS;
     machines.run(3);
     machines.check(0, 0);
@@ -231,7 +222,7 @@ fn a_majority_outvotes_a_monotonic_clock_that_jumps_forward() {
 
 #[test]
 fn the_timeline_slews_to_a_small_step_without_an_offset() {
-    let mut machines = Machines::start(Level::TIMELINES, &[0; 3]);
+    let mut machines = Machines::start(&[0; 3]);
     machines.machines.iter_mut().for_each(|machine| machine.wall_error_ms = 400);
     machines.run(200);
     machines.check(100, 100);
@@ -241,7 +232,7 @@ fn the_timeline_slews_to_a_small_step_without_an_offset() {
 
 #[test]
 fn parts_that_started_apart_agree_on_one_timeline_and_can_translate_the_other() {
-    let mut machines = Machines::start(Level::TIMELINES, &[0; 5]);
+    let mut machines = Machines::start(&[0; 5]);
     for number in [3, 4] {
         machines.machines[number].network = 1;
         machines.boot(number, HOUR_MS);
@@ -259,7 +250,7 @@ fn parts_that_started_apart_agree_on_one_timeline_and_can_translate_the_other() 
 
 #[test]
 fn a_delayed_heartbeat_does_not_set_the_time() {
-    let mut machines = Machines::start(Level::TIMELINES, &[0; 2]);
+    let mut machines = Machines::start(&[0; 2]);
     machines.boot(1, 0);
     machines.send_heartbeats(1);
     let delayed = machines.clocks(0).sample_for(node(1), machines.now(0, DELAY_MS));
@@ -278,7 +269,7 @@ fn a_delayed_heartbeat_does_not_set_the_time() {
 
 #[test]
 fn a_leader_that_is_cut_off_after_its_start_does_not_trust_its_own_clock() {
-    let mut machines = Machines::start(Level::TIMELINES, &[0; 3]);
+    let mut machines = Machines::start(&[0; 3]);
     machines.machines[2].network = 1;
     machines.boot(2, HOUR_MS);
     machines.run(5);
@@ -287,22 +278,20 @@ fn a_leader_that_is_cut_off_after_its_start_does_not_trust_its_own_clock() {
 
 #[test]
 fn nodes_that_restart_ahead_move_the_wall_time_only_after_a_minute() {
-    for level in LEVELS {
-        let mut machines = Machines::start(level, &[0; 3]);
-        for number in [1, 2] {
-            machines.boot(number, HOUR_MS);
-            machines.run(3);
-        }
-        machines.run(50);
-        machines.check(0, 0);
-        machines.run(20);
-        machines.check(HOUR_MS, 0);
+    let mut machines = Machines::start(&[0; 3]);
+    for number in [1, 2] {
+        machines.boot(number, HOUR_MS);
+        machines.run(3);
     }
+    machines.run(50);
+    machines.check(0, 0);
+    machines.run(20);
+    machines.check(HOUR_MS, 0);
 }
 
 #[test]
 fn a_brief_step_back_is_undone_immediately() {
-    let mut machines = Machines::start(Level::TIMELINES, &[0; 3]);
+    let mut machines = Machines::start(&[0; 3]);
     for error_ms in [-HOUR_MS, 0] {
         machines.machines.iter_mut().for_each(|machine| machine.wall_error_ms = error_ms);
         machines.run(4);
@@ -312,7 +301,7 @@ fn a_brief_step_back_is_undone_immediately() {
 
 #[test]
 fn a_wrong_guess_between_two_clocks_is_corrected_when_a_third_node_starts() {
-    let mut machines = Machines::start(Level::TIMELINES, &[0; 3]);
+    let mut machines = Machines::start(&[0; 3]);
     machines.machines[1].clocks = None;
     machines.boot(0, 0);
     machines.boot(2, -HOUR_MS);
@@ -322,4 +311,23 @@ fn a_wrong_guess_between_two_clocks_is_corrected_when_a_third_node_starts() {
     machines.boot(1, 0);
     machines.run(5);
     machines.check(0, -HOUR_MS);
+}
+
+#[test]
+fn a_node_without_a_cluster_starts_no_timeline() {
+    let mut clocks = Clocks::new(NOON, LoggedTimes::default(), None, Time::ZERO);
+    let spare = Standing {
+        node: node(0),
+        members: 1,
+        has_view: false,
+        ring_activated_ms: 0,
+        is_leader: false,
+        is_replicated: false,
+    };
+
+    clocks.tick(spare, Time::ZERO);
+    assert_eq!(clocks.timeline_id(), None);
+
+    clocks.tick(Standing { has_view: true, ..spare }, Time::ZERO);
+    assert!(clocks.timeline_id().is_some());
 }

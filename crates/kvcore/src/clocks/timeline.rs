@@ -1,4 +1,4 @@
-//! The cluster's monotonic time. Since feature level 18.
+//! The cluster's monotonic time.
 //!
 //! A timeline starts at the wall time, travels in node heartbeats, and lasts as long as any node that
 //! follows it. Each node advances it by its monotonic clock, and stays with the median of its peers, so

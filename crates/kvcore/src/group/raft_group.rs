@@ -42,7 +42,7 @@ pub(crate) struct RaftGroup {
     pub(super) progress_dirty: bool,
     /// The last entry time that this replica proposed as leader, with the term and the local time
     /// of the proposal.
-    pub(super) proposed_time: Option<(EntryTime, Term, Time)>,
+    pub(super) proposed_time: Option<(EntryTime, Term)>,
     pub(super) last_entry: LastEntry,
     health: DataHealth,
     /// The nodes of replicas that have sent messages but are not in the local configuration yet.

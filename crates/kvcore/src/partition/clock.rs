@@ -1,6 +1,6 @@
 //! A partition's time, in which expiry times are stored.
 //!
-//! It never goes back, because expired keys would reappear. From feature level 18 it follows the
+//! It never goes back, because expired keys would reappear. It follows the
 //! cluster's timeline, so it does not jump either. Clients send and receive wall time, which is
 //! translated with a replicated offset. A step of the wall time changes only that offset.
 
@@ -16,7 +16,7 @@ const SAME_TIME_MS: u64 = 250;
 /// How far a partition's time is ahead of the wall clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClockOffset {
-    /// Can be negative from feature level 18.
+    /// Can be negative.
     pub ahead_ms: i64,
     /// When the offset last grew, in Unix milliseconds of wall time, or 0 if there is no offset.
     pub since_ms: u64,
@@ -180,27 +180,6 @@ impl EntryTime {
         let stored_offset_ms = checkpoint.map_or(0, |it| difference(it.timeline_ms, it.wall_ms));
         let error_ms = self.ahead_ms.max(offset_ms.saturating_sub(stored_offset_ms.min(0)));
         u64::try_from(error_ms).ok().filter(|error_ms| *error_ms > JITTER_MS).unwrap_or(0)
-    }
-
-    /// Returns the next entry time before feature level 18, given the current wall time. `elapsed_ms` is
-    /// the monotonic time since `self`, which only the leader that produced `self` knows.
-    #[must_use]
-    pub fn next_by_wall(self, wall_ms: u64, elapsed_ms: Option<u64>) -> Self {
-        let by_wall = wall_ms.saturating_add_signed(self.ahead_ms);
-        let by_monotonic = self.clock_ms.saturating_add(elapsed_ms.unwrap_or(0));
-        let stepped_back = by_wall.saturating_add(JITTER_MS) < self.clock_ms;
-        // A new leader cannot distinguish a forward step from idle time. It assumes a step only if
-        // that cancels the offset, so that correcting a clock expires no keys.
-        let stepped_forward = by_wall > by_monotonic.saturating_add(JITTER_MS)
-            && (elapsed_ms.is_some() || wall_ms.saturating_add(JITTER_MS) >= self.clock_ms);
-        let ahead_ms = match stepped_back || stepped_forward {
-            true if by_monotonic > wall_ms.saturating_add(JITTER_MS) => {
-                difference(by_monotonic, wall_ms)
-            }
-            true => 0,
-            false => self.ahead_ms,
-        };
-        Self { clock_ms: wall_ms.saturating_add_signed(ahead_ms), ahead_ms, base: None }
     }
 }
 

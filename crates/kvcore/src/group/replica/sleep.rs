@@ -88,7 +88,6 @@ impl<R> Replica<R> {
         let expiry_ms = if state.has_expiring_rows() { self.expiry.next_ms() } else { u64::MAX };
         let remaining =
             Duration::from_millis(expiry_ms.min(state.events.end_ms()).saturating_sub(now_ms));
-        let remaining = remaining.min(self.raft.next_time_entry_in(turn));
         (remaining >= SLEEP_MIN).then(|| turn.now + remaining.min(Duration::from_secs(3600)))
     }
 

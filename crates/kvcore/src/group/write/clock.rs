@@ -1,21 +1,13 @@
 //! The time that a leader puts into its entries.
 
-use std::time::Duration;
-
 use placement::NodeId;
 use raft::eraftpb::{EntryType, Message, MessageType};
 
 use crate::clocks::{JITTER_MS, TimeSource};
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
-use crate::level::Level;
 use crate::partition::{EntryTime, TimeBase};
 use crate::time::Time;
-
-/// The minimum interval between entries that carry only the time. Without a timeline, a partition with
-/// an offset and expiring rows logs its time whenever half the offset has elapsed, because a new leader
-/// would mistake a longer gap for a clock step.
-const TIME_ENTRY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// How the last entry has reached a replica.
 #[derive(Clone, Copy, Debug, Default)]
@@ -27,7 +19,7 @@ pub(crate) struct LastEntry {
 
 impl RaftGroup {
     pub fn note_proposed_time(&mut self, time: EntryTime, now: Time) {
-        self.proposed_time = Some((time, self.term(), now));
+        self.proposed_time = Some((time, self.term()));
         self.last_entry = LastEntry { seen_at: now, source: Some(TimeSource::Local) };
     }
 
@@ -57,8 +49,7 @@ impl RaftGroup {
         }
     }
 
-    /// Returns the time for the next entry, or `None` if the time is not known yet or the feature
-    /// level is below 2.
+    /// Returns the time for the next entry, or `None` if the time is not known yet.
     pub fn entry_time<R>(&self, turn: &Turn<'_, R>) -> Option<EntryTime> {
         self.current_time(turn).filter(|time| time.base.is_none() || self.has_latest_base())
     }
@@ -71,37 +62,19 @@ impl RaftGroup {
     /// Returns whether records can expire, but this node has only its wall clock to go by. A clock that
     /// is behind would make it serve expired values.
     pub fn cannot_judge_expiry<R>(&self, turn: &Turn<'_, R>) -> bool {
-        self.log().progress.state.expiring > 0
-            && turn.level >= Level::CLUSTER_CLOCK
-            && self.current_time(turn).is_none()
+        self.log().progress.state.expiring > 0 && self.current_time(turn).is_none()
     }
 
     fn current_time<R>(&self, turn: &Turn<'_, R>) -> Option<EntryTime> {
-        if turn.level < Level::CLUSTER_CLOCK {
-            return None;
-        }
-        let (last, proposed_at) = self.last_entry_time();
-        let elapsed_ms = proposed_at.map(|at| turn.now.since(at).as_millis());
-        let elapsed_ms = elapsed_ms.map(|it| u64::try_from(it).unwrap_or(0));
+        let by_wall = |clock_ms| EntryTime { clock_ms, ..EntryTime::default() };
         if turn.faults.own_clock() {
-            return Some(last.next_by_wall(turn.clocks.own_ms(turn.now), elapsed_ms));
+            return Some(by_wall(turn.clocks.own_ms(turn.now)));
+        }
+        if turn.faults.timeline_ignored() {
+            return turn.clocks.is_settled().then(|| by_wall(turn.clocks.wall_ms(turn.now)));
         }
 
-        // A logged base or offset is honored at any level, because this node's view may be older than
-        // the previous leader's.
-        let has_timeline = turn.level >= Level::TIMELINES && !turn.faults.timeline_ignored();
-        if has_timeline || last.base.is_some() {
-            return self.time_on_timeline(last, turn);
-        }
-
-        let wall_ms = turn.clocks.is_settled().then(|| turn.clocks.wall_ms(turn.now))?;
-        if turn.level < Level::CLOCK_OFFSETS && last.ahead_ms == 0 {
-            return Some(EntryTime { clock_ms: wall_ms, ..EntryTime::default() });
-        }
-        Some(last.next_by_wall(wall_ms, elapsed_ms))
-    }
-
-    fn time_on_timeline<R>(&self, last: EntryTime, turn: &Turn<'_, R>) -> Option<EntryTime> {
+        let last = self.last_entry_time();
         let followed = last.base.map(|base| base.timeline);
         let cluster = turn.clocks.cluster_time(followed, turn.now)?;
 
@@ -128,23 +101,23 @@ impl RaftGroup {
         (self.is_leader() && self.has_latest_base() && may_have_deadlines).then_some(lag_ms)
     }
 
-    /// Returns the latest entry time and, if this leader proposed that entry, when it did.
-    fn last_entry_time(&self) -> (EntryTime, Option<Time>) {
+    /// Returns the latest entry time, which this leader may only have proposed.
+    fn last_entry_time(&self) -> EntryTime {
         let state = &self.log().progress.state;
         match self.proposed_time {
-            Some((entry_time, term, at))
+            Some((entry_time, term))
                 if term == self.term()
                     && entry_time.clock_ms.saturating_add(JITTER_MS) >= state.clock_ms =>
             {
-                (entry_time, Some(at))
+                entry_time
             }
-            _ => (state.entry_time(), None),
+            _ => state.entry_time(),
         }
     }
 
     /// Returns the time base at the end of this leader's log.
     pub fn last_time_base(&self) -> Option<TimeBase> {
-        self.last_entry_time().0.base
+        self.last_entry_time().base
     }
 
     /// Returns whether this leader should log the time even without writes. Readers use the logged
@@ -157,23 +130,9 @@ impl RaftGroup {
             return false;
         }
 
-        let is_old = self.next_time_entry_in(turn).is_zero();
-        let (last, _) = self.last_entry_time();
+        let last = self.last_entry_time();
         let differs = |next: EntryTime| (next.ahead_ms, next.base) != (last.ahead_ms, last.base);
-        self.entry_time(turn).is_some_and(|next| is_old || differs(next))
-    }
-
-    /// Returns how long this leader can wait before it must log the time, assuming that no clock
-    /// steps.
-    pub fn next_time_entry_in<R>(&self, turn: &Turn<'_, R>) -> Duration {
-        let (last, proposed_at) = self.last_entry_time();
-        let has_expiring_rows = self.log().progress.state.has_expiring_rows();
-        if last.base.is_some() || last.ahead_ms == 0 || !has_expiring_rows {
-            return Duration::MAX;
-        }
-        let interval = Duration::from_millis(last.ahead_ms.unsigned_abs() / 2);
-        let interval = interval.max(TIME_ENTRY_INTERVAL_MIN);
-        proposed_at.map_or(Duration::ZERO, |at| interval.saturating_sub(turn.now.since(at)))
+        self.entry_time(turn).is_some_and(differs)
     }
 
     /// Returns the partition's current time. It is never earlier than the logged time, even if

@@ -22,7 +22,7 @@ impl<R> Control<R> {
         let standing = Standing {
             node,
             members: peers + 1,
-            level: turn.level,
+            has_view: view.is_some(),
             ring_activated_ms: view.map_or(0, |view| view.ring.activated_at_ms()),
             is_leader: self.is_partition_leader,
             is_replicated: view.is_some_and(|view| view.ring.replication_factor().as_usize() > 1),

@@ -106,26 +106,3 @@ fn a_negative_offset_leaves_unset_and_endless_times_alone() {
     assert_eq!([0, 10, u64::MAX].map(|it| offset.to_wall(it)), [0, 15, u64::MAX]);
     assert_eq!([15, u64::MAX].map(|it| offset.to_partition(it)), [10, u64::MAX]);
 }
-
-#[test]
-fn without_a_timeline_the_offset_absorbs_only_backward_steps() {
-    let in_sync = EntryTime { clock_ms: NOON, ahead_ms: 0, base: None };
-    let ahead = EntryTime { clock_ms: NOON + DAY, ahead_ms: DAY.cast_signed(), base: None };
-    let cases = [
-        ("jitter", in_sync, NOON - 900, Some(5), 0),
-        ("a step forward without an offset", in_sync, NOON + DAY, Some(5), 0),
-        ("a step back", in_sync, NOON - DAY + 50, Some(50), DAY),
-        ("a step back, seen by a new leader", in_sync, NOON - DAY, None, DAY),
-        ("jitter while ahead", ahead, NOON + 900, Some(5), DAY),
-        ("an idle hour", ahead, NOON + HOUR, Some(HOUR), DAY),
-        ("an idle hour, seen by a new leader", ahead, NOON + HOUR, None, DAY),
-        ("an hour forward", ahead, NOON + HOUR, Some(0), DAY - HOUR),
-        ("a day forward", ahead, NOON + DAY, Some(0), 0),
-        ("a day forward, seen by a new leader", ahead, NOON + DAY + HOUR, None, 0),
-    ];
-    for (case, last, wall_ms, elapsed_ms, ahead_ms) in cases {
-        let clock_ms = wall_ms + ahead_ms;
-        let want = EntryTime { clock_ms, ahead_ms: ahead_ms.cast_signed(), base: None };
-        assert_eq!(last.next_by_wall(wall_ms, elapsed_ms), want, "{case}");
-    }
-}
