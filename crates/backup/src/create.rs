@@ -227,7 +227,7 @@ async fn copy(
     }
 }
 
-/// Reports a complete backup to the cluster. A cluster below feature level 16 rejects that, which is no cause for a warning.
+/// Reports a complete backup to the cluster.
 async fn report(client: &Client, manifest: &Manifest, observer: &dyn Observer) {
     if State::if_intact(manifest) == State::Complete
         && let Err(error) = client

@@ -71,7 +71,6 @@ pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failur
     match command {
         Command::Ls => {}
         Command::Set { prefix, limit } => {
-            // First, because a cluster below feature level 18 rejects it, and nothing should then have changed.
             if let Some(QuotaSize(bytes)) = limit.bytes {
                 set_quota(&client, &prefix, bytes).await?;
             }

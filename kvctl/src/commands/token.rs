@@ -224,8 +224,6 @@ fn list(globals: &Globals, list: &TokenList) -> Result<(), Failure> {
             "All uses in the last {} are known. A node forgets them when it restarts or leaves.",
             output::span(millis)
         ));
-    } else {
-        note("The use of tokens is reported from feature level 17: finish the upgrade.");
     }
     Ok(())
 }

@@ -112,12 +112,11 @@ impl CutKeeper {
             Err(error) => error,
         };
 
-        let is_unsupported = error.code() == Some(ProblemCode::NotImplemented);
-        if !if_needed || !(error.is_cut_failure || is_unsupported) {
+        if !if_needed || !error.is_cut_failure {
             return Err(error);
         }
 
-        // A cluster without transactions is as well off without a cut as with an atomic one.
+        // If no transaction has run, the backup is as good without a cut as with an atomic one.
         let taken = self.take_atomic(true).await?;
         self.report_fallback(Some(error.message));
         Ok(taken)

@@ -64,7 +64,7 @@ impl Session {
         let pinned = source
             .client
             .pinned()
-            .ok_or_else(|| Error::invalid("a continuous backup needs feature level 16"))?;
+            .ok_or_else(|| Error::invalid("the node's response does not name its cluster"))?;
 
         let cluster = kvapi::history::ClusterPin::new(pinned.cluster, None).to_string();
         let chain = Chain { target: archiver.target.clone(), cluster };

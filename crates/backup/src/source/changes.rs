@@ -150,11 +150,6 @@ impl Source {
             self.unreachable().insert(Arc::clone(address), Instant::now());
         }
         match error.problem().map(|it| it.code) {
-            Some(ProblemCode::NotImplemented) => {
-                Error::invalid("a continuous backup needs feature level 16")
-                    .with_hint("upgrade all nodes, and run `kvctl upgrade finish`")
-                    .into()
-            }
             Some(ProblemCode::Forbidden) => {
                 Error::from(error).with_hint("this needs a token that can read all keys").into()
             }

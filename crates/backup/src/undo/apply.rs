@@ -129,9 +129,6 @@ impl Applier<'_> {
                         self.stop_using_transactions("clients keep writing these keys");
                     }
                 }
-                Some(ProblemCode::NotImplemented) if self.is_atomic => {
-                    self.stop_using_transactions("this cluster has no transactions");
-                }
                 Some(ProblemCode::ReadOnly | ProblemCode::DiskFull) => {
                     return Err(write_error(&batch, error));
                 }
