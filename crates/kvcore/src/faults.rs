@@ -68,7 +68,7 @@ faults! {
     removed_replica_votes: bool = false,
     /// The source corrupts this many snapshot chunks, starting with the first.
     corrupt_chunks: u32 = 0,
-    /// Heartbeats carry fields of newer feature levels, regardless of the current level.
+    /// Digests carry fields of newer feature levels, regardless of the current level.
     level_ignored: bool = false,
     /// Idempotency records are dropped immediately.
     writes_forgotten: bool = false,

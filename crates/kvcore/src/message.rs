@@ -30,7 +30,7 @@ pub enum PeerMessage {
     Raft { group: GroupId, message: Message },
     /// The sender's node heartbeat.
     Heartbeat(NodeHeartbeat),
-    /// The coalesced Raft heartbeats of idle groups that the sender leads. Since feature level 3.
+    /// The coalesced Raft heartbeats of idle groups that the sender leads.
     GroupHeartbeats {
         /// The send time, on the sender's clock.
         sent: Time,
@@ -44,7 +44,7 @@ pub enum PeerMessage {
     },
     /// A newer view of the cluster state.
     View(Arc<ClusterState>),
-    /// The delta from the receiver's view to a newer view. Since feature level 3.
+    /// The delta from the receiver's view to a newer view.
     ViewChanges {
         /// The changes, in order.
         changes: Vec<ViewChange>,
@@ -98,9 +98,9 @@ pub enum PeerMessage {
         replica: ReplicaId,
         progress: TransferProgress,
     },
-    /// A replica's request for its leader's log summary. Since feature level 8.
+    /// A replica's request for its leader's log summary.
     LogSummaryRequest { group: GroupId, from: ReplicaId },
-    /// A leader's log summary. Since feature level 8.
+    /// A leader's log summary.
     LogSummary {
         group: GroupId,
         /// The leader's replica.
@@ -109,39 +109,35 @@ pub enum PeerMessage {
         to: ReplicaId,
         log_summary: LogSummary,
     },
-    /// One heartbeat for all sleeping groups that the sender leads and the receiver follows. Since
-    /// feature level 10.
+    /// One heartbeat for all sleeping groups that the sender leads and the receiver follows.
     SleepHeartbeat(SleepHeartbeat),
-    /// The response to `SleepHeartbeat`. Since feature level 10.
+    /// The response to `SleepHeartbeat`.
     SleepResponse(SleepResponse),
-    /// A leader's request for the generation and applied index of the receiver's replica. Since
-    /// feature level 14.
+    /// A leader's request for the generation and applied index of the receiver's replica.
     InstallationRequest { group: GroupId },
-    /// The response to `InstallationRequest`. Since feature level 14.
+    /// The response to `InstallationRequest`.
     Installation { group: GroupId, installation: Installation },
     /// A query about the digest at `index`. A leader asks for a follower's digest, and a follower
-    /// asks whether its own is still wanted. Since feature level 18.
+    /// asks whether its own is still wanted.
     DigestQuery { group: GroupId, index: LogIndex },
     /// The response to `DigestQuery` if the sender neither has nor computes the digest at `index`.
-    /// Since feature level 18.
     DigestGone {
         group: GroupId,
         /// The sender's replica.
         replica: ReplicaId,
         index: LogIndex,
     },
-    /// A voter's request that its leader compare the replicas. Since feature level 18.
+    /// A voter's request that its leader compare the replicas.
     ComparisonRequest { group: GroupId },
-    /// A damaged replica's request for [`PeerMessage::ReplicaState`]. Since feature level 18.
+    /// A damaged replica's request for [`PeerMessage::ReplicaState`].
     ReplicaQuery { group: GroupId, query: SurveyQuery },
-    /// What the sender's replica can contribute to a rebuild. Since feature level 18.
+    /// What the sender's replica can contribute to a rebuild.
     ReplicaState { group: GroupId, state: Box<ReplicaState> },
 }
 
 /// The data from which a digest was computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DigestOrigin {
-    /// `None` below feature level 14.
     #[serde(with = "Since::<14>")]
     pub generation: Option<Generation>,
     /// See [`crate::storage::ReplicaRecord::copied_from`].

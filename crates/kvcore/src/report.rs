@@ -15,7 +15,7 @@ use crate::group::{GroupSummary, Outpaced, Role};
 use crate::health::{Sickness, Stall};
 use crate::partition::Difference;
 use crate::partition::{ClockOffset, Closure};
-use crate::{Level, LogIndex, LogPosition, ReplicaId, Term};
+use crate::{LogIndex, LogPosition, ReplicaId, Term};
 
 /// Appears in the reason why a node is [unreachable](NodeReport::unreachable) if a different node
 /// has taken over its address.
@@ -74,7 +74,7 @@ pub struct NodeReport {
     #[serde(with = "Since::<16>")]
     pub downtimes: BTreeMap<NodeId, Downtime>,
     /// The requests per 1,000 seconds that each busy replica served, averaged over the last minute.
-    /// From feature level 17, it has only the requests that the replica served as the leader.
+    /// It has only the requests that the replica served as the leader.
     #[serde(with = "Since::<16>")]
     pub minute_rates: BTreeMap<PartitionId, u64>,
     /// Like `minute_rates`, for the reads that need no leader.
@@ -208,21 +208,19 @@ pub struct RaftReport {
     pub voters: Vec<NodeId>,
     /// The nodes of the outgoing voters; empty unless the configuration is joint.
     pub voters_outgoing: Vec<NodeId>,
-    /// The first index of the log. A replica that needs earlier entries needs a snapshot. 0 below
-    /// feature level 2.
+    /// The first index of the log. A replica that needs earlier entries needs a snapshot.
     #[serde(with = "Since::<2>")]
     pub first: u64,
-    /// The last index of the log. 0 below feature level 2.
+    /// The last index of the log.
     #[serde(with = "Since::<2>")]
     pub last: u64,
-    /// The term of the last entry. 0 below feature level 2.
+    /// The term of the last entry.
     #[serde(with = "Since::<2>")]
     pub last_term: u64,
-    /// The replica ID. 0 below feature level 2.
+    /// The replica ID.
     #[serde(with = "Since::<2>")]
     pub replica: u64,
-    /// When all replicas were last compared, in unix milliseconds; 0 if never, or below feature
-    /// level 3.
+    /// When all replicas were last compared, in unix milliseconds; 0 if never.
     #[serde(with = "Since::<3>")]
     pub compared_ms: u64,
     /// The known difference between the replicas. Only a leader reports it.
@@ -281,16 +279,14 @@ impl RaftReport {
         }
     }
 
-    /// Builds the report on a replica, without the fields that `level` does not support.
+    /// Builds the report on a replica.
     #[must_use]
-    pub fn of(summary: &GroupSummary, level: Level) -> Self {
+    pub fn of(summary: &GroupSummary) -> Self {
         let configuration = &summary.configuration;
         let nodes = |replicas: &[ReplicaId]| {
             replicas.iter().filter_map(|replica| configuration.node_of(*replica)).collect()
         };
-        let known = |value: u64| if level >= Level::DETAILED_REPORTS { value } else { 0 };
-        let recording_until_ms =
-            summary.state.events.recording_until_ms().filter(|_| level >= Level::LONG_RECORDING);
+        let recording_until_ms = summary.state.events.recording_until_ms();
 
         Self {
             role: summary.role.into(),
@@ -301,27 +297,21 @@ impl RaftReport {
             generation: summary.generation.get(),
             voters: nodes(&configuration.voters),
             voters_outgoing: nodes(&configuration.voters_outgoing),
-            first: known(summary.first.get()),
-            last: known(summary.last.get()),
-            last_term: known(summary.last_term.get()),
-            replica: known(summary.replica.get()),
+            first: summary.first.get(),
+            last: summary.last.get(),
+            last_term: summary.last_term.get(),
+            replica: summary.replica.get(),
             compared_ms: summary.compared.at_ms,
-            difference: summary.difference.clone().filter(|_| level >= Level::SCRUBS),
+            difference: summary.difference.clone(),
             read_only_until_ms: summary.state.offset.to_wall(summary.state.read_only_until_ms),
             is_set_aside: summary.is_set_aside,
             clock_offset: summary.state.offset,
-            stalled_on: summary.stalled_on.filter(|_| level >= Level::STALL_REPORTS),
+            stalled_on: summary.stalled_on,
             recording_until_ms: recording_until_ms.map(|time| summary.state.offset.to_wall(time)),
-            outpaced: match level >= Level::OUTPACED_TRANSFERS {
-                true => summary.outpaced.clone(),
-                false => Vec::new(),
-            },
-            is_damaged: summary.is_damaged && level >= Level::DAMAGE_REPORTS,
-            is_log_in_doubt: summary.is_log_in_doubt && level >= Level::DAMAGE_REPORTS,
-            unreadable: match level >= Level::MERGED_REBUILDS {
-                true => summary.unreadable.clone(),
-                false => Vec::new(),
-            },
+            outpaced: summary.outpaced.clone(),
+            is_damaged: summary.is_damaged,
+            is_log_in_doubt: summary.is_log_in_doubt,
+            unreadable: summary.unreadable.clone(),
             needs_snapshot: summary.needs_snapshot.is_some(),
             has_disputed_keys: !summary.state.disputed().is_empty(),
             closure: summary.state.closure,

@@ -94,8 +94,7 @@ pub struct Settings {
     /// A snapshot transfer has stalled if its receiver is silent for this long. The receiver
     /// reports progress four times per such period, even while it waits for its budget. Scaled.
     pub snapshot_stall: Duration,
-    /// No digest counts as late before this time. Below feature level 18, a comparison that takes
-    /// longer is retried, with twice the timeout, because a response may be lost. Scaled.
+    /// No digest counts as late before this time. Scaled.
     pub verify_timeout: Duration,
     /// The backoff after the first failure of a snapshot transfer. Doubles with each further
     /// failure.

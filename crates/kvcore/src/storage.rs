@@ -157,17 +157,16 @@ pub enum WriteOp {
     DeleteRecord { partition: PartitionId, generation: Generation, key: Bytes },
     /// Stores the full applied state of group 0.
     Cluster { state: Arc<ClusterState> },
-    /// Stores a delta to the stored state of group 0. Since feature level 3.
+    /// Stores a delta to the stored state of group 0.
     ClusterChange { change: ViewChange },
     /// Stores the last verified view of the cluster state.
     View { state: Arc<ClusterState> },
-    /// Stores the timeout that determines how long the node must not vote after a restart. Since
-    /// feature level 9.
+    /// Stores the timeout that determines how long the node must not vote after a restart.
     ElectionTimeout {
         /// The longest election timeout under which a promise not to vote may still hold.
         timeout: Duration,
     },
-    /// Stores a recent reading of the cluster's time. It needs no sync. Since feature level 18.
+    /// Stores a recent reading of the cluster's time. It needs no sync.
     Time { checkpoint: TimeCheckpoint },
 }
 

@@ -103,7 +103,7 @@ impl World {
             ..NodeReport::default()
         };
         for summary in core.summaries() {
-            let raft = RaftReport::of(&summary, view.level);
+            let raft = RaftReport::of(&summary);
             match summary.group.partition() {
                 Some(partition) => report.replicas.push(ReplicaReport {
                     partition,

@@ -104,9 +104,6 @@ impl Evictor {
     }
 
     async fn full_nodes(&self, view: &Arc<View>) -> BTreeSet<NodeId> {
-        if view.state.level < kvcore::Level::VOTERS_WITH_SPACE {
-            return BTreeSet::new();
-        }
         let reports = self.reporter.all(view, Instant::now() + RESPONSE_TIMEOUT).await;
         reports.iter().filter(|(_, it)| it.free_bytes() == Some(0)).map(|(node, _)| *node).collect()
     }

@@ -129,7 +129,7 @@ fn command_for(view: &View, step: RejoinStep, reports: Reports) -> Result<Cluste
         }
         RejoinStep::Join(change) => {
             let prepared = prepare(view, &[change], reports).map_err(|error| error.to_string())?;
-            let proposal = prepared.proposal(view.state.level, at_ms);
+            let proposal = prepared.proposal(at_ms);
             Ok(ClusterCommand::Apply(Box::new(PlanProposal { is_direct: true, ..proposal })))
         }
         RejoinStep::Cancel(plan) => Ok(ClusterCommand::Cancel { plan, at_ms }),

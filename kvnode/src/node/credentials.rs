@@ -9,7 +9,6 @@ use kvadmin::view::View;
 use kvapi::alarms::AlarmKind;
 use kvapi::moment::utc;
 use kvapi::words::span;
-use kvcore::Level;
 use kvcore::cluster::{AccessToken, ClusterCommand, Scopes};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -118,9 +117,7 @@ fn warn_of_expiry(credentials: &Credentials, alarms: &Alarms) {
 
 /// Stores the initial admin token in the cluster state, so that it can be revoked.
 async fn set_up_tokens(credentials: &Credentials, view: &ViewHandle, router: &Router) {
-    let is_due = |view: &View| {
-        view.state.level >= Level::WATCHES_AND_TOKENS && !view.state.access_tokens.is_set_up
-    };
+    let is_due = |view: &View| !view.state.access_tokens.is_set_up;
     let Some((id, hash)) = credentials.first_token() else { return };
     loop {
         view.wait_until(is_due).await;

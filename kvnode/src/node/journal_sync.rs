@@ -8,8 +8,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use kvadmin::view::View;
-use kvcore::Level;
 use parking_lot::Mutex;
 use placement::NodeId;
 use storage::DataDirectory;
@@ -117,13 +115,13 @@ impl JournalSync {
                 let _ = timeout(interval, changes.changed()).await;
             }
         };
-        self.local.view().wait_until(is_enabled).await;
+        self.local.view().wait_until(|_| true).await;
         tokio::join!(saving, exchanging);
     }
 
     /// Saves and sends the last events before the node stops.
     pub async fn flush(&self) {
-        if self.local.view().with(|view| view.is_some_and(is_enabled)) {
+        if self.local.view().with(|view| view.is_some()) {
             let _ = tokio::join!(
                 timeout(FLUSH_TIMEOUT, self.save()),
                 timeout(FLUSH_TIMEOUT, self.exchange())
@@ -149,11 +147,6 @@ impl JournalSync {
         let Some(view) = self.local.view().load() else {
             return Err(format!("{name} belongs to no cluster, so these are only its own events"));
         };
-        if !is_enabled(&view) {
-            return Err(format!(
-                "until `kvctl upgrade finish`, these are only the events that {name} has seen since it started"
-            ));
-        }
         let state = &view.state;
         let unreachable = self.peers.unreachable();
         let others = state
@@ -202,8 +195,4 @@ impl JournalSync {
         }
         false
     }
-}
-
-fn is_enabled(view: &View) -> bool {
-    view.state.level >= Level::EVENT_JOURNAL
 }

@@ -32,11 +32,7 @@ impl Node {
     /// this node's keys.
     pub async fn hot_keys(&self, others: bool, deadline: Instant) -> BTreeMap<NodeId, HottestKeys> {
         let own = (self.id(), self.router.store().hot_keys.hottest());
-        let view = self
-            .local
-            .view()
-            .load()
-            .filter(|view| others && view.state.level >= Level::HOT_KEY_REPORTS);
+        let view = self.local.view().load().filter(|_| others);
         let Some(view) = view else { return BTreeMap::from([own]) };
         let query = async |node: NodeId| match self
             .peers
@@ -57,8 +53,6 @@ impl Node {
         let view = self.local.view().load();
         let nodes = view.iter().flat_map(|view| view.state.nodes.keys().copied());
         let others = nodes.filter(|node| *node != self.id());
-        let is_supported =
-            view.as_ref().is_some_and(|view| view.state.level >= Level::TRAFFIC_REPORTS);
         let query_traffic = async |node: NodeId| {
             let after = self.traffic.last_step_of(node);
             let request = PeerRequest::Traffic { after };
@@ -68,10 +62,8 @@ impl Node {
             }
             None
         };
-        let unresponsive = match is_supported {
-            true => join_all(others.map(query_traffic)).await.into_iter().flatten().collect(),
-            false => others.collect(),
-        };
+        let unresponsive =
+            join_all(others.map(query_traffic)).await.into_iter().flatten().collect();
         RecentTraffic { steps: self.traffic.aggregate(clock::wall_ms()), unresponsive }
     }
 

@@ -10,14 +10,14 @@ use futures_util::future::join_all;
 use kvadmin::status::words::format_partitions;
 use kvadmin::view::View;
 use kvapi::alarms::AlarmKind;
+use kvcore::GroupId;
 use kvcore::event::Alarm;
 use kvcore::group::{GroupSummary, Role};
-use kvcore::health::{Sickness, Signal, Stall};
+use kvcore::health::{Sickness, Signal};
 use kvcore::message::FreeSpace;
 use kvcore::report::{
     AlarmReport, Downtime, NodeReport, NodeStats, RaftReport, ReplicaReads, ReplicaReport,
 };
-use kvcore::{GroupId, Level};
 use parking_lot::Mutex;
 use placement::{NodeId, PartitionId};
 use storage::{CountedReplica, Database, DiskGuard, DiskSpace, ReplicaSize};
@@ -218,12 +218,7 @@ impl Reporter {
         };
         // Skip evicted nodes: they are about to stop, if they are running at all.
         let nodes = view.state.nodes.keys().filter(|node| !view.state.is_evicted(**node));
-        let reports = join_all(nodes.map(|node| fetch(*node))).await.into_iter().flatten();
-        reports
-            .map(|(node, it)| {
-                (node, NodeReport { sickness: it.sickness.or_else(|| stall_in(&it.alarms)), ..it })
-            })
-            .collect()
+        join_all(nodes.map(|node| fetch(*node))).await.into_iter().flatten().collect()
     }
 
     fn build_report(&self, summaries: &[GroupSummary], stats: NodeStats) -> NodeReport {
@@ -231,33 +226,22 @@ impl Reporter {
         let space = self.disk_usage.load().space;
         let cluster_group = summaries.iter().find(|it| it.group == GroupId::CLUSTER);
         let view = node.view();
-        let level = view.with(|view| view.map_or(Level::INITIAL, |view| view.state.level));
 
-        let (replicas, sizes) = self.replicas(summaries, level);
+        let (replicas, sizes) = self.replicas(summaries);
         let data_bytes = sizes.iter().map(|size| size.bytes_on_disk).sum();
         let live = replicas.iter().zip(&sizes).map(|(it, size)| (it.partition, size.live_bytes));
-        let live_bytes =
-            if level >= Level::FAILURE_ISOLATION { live.collect() } else { BTreeMap::new() };
-        let guessed = replicas
-            .iter()
-            .zip(&sizes)
-            .filter(|(_, size)| level >= Level::QUALIFIED_MEASUREMENTS && !size.is_measured);
+        let live_bytes = live.collect();
+        let guessed = replicas.iter().zip(&sizes).filter(|(_, size)| !size.is_measured);
         let unmeasured = guessed.map(|(replica, _)| replica.partition).collect();
 
         let view_age = view.age().unwrap_or_default();
-        let (settings, downtimes) = match level >= Level::SETTINGS_REPORTS {
-            true => {
-                (BTreeMap::clone(&self.parts.settings), BTreeMap::clone(&self.downtimes.load()))
-            }
-            false => Default::default(),
-        };
 
         NodeReport {
             disk_available: space.map_or(0, |space| space.available),
             disk_total: space.map_or(0, |space| space.total),
             disk_reserve: disk.reserve(),
             replicas,
-            cluster_group: cluster_group.map(|it| RaftReport::of(it, level)),
+            cluster_group: cluster_group.map(RaftReport::of),
             disk_ok: disk.free_space() == FreeSpace::Enough,
             data_bytes,
             log_bytes: summaries.iter().map(|summary| summary.log_bytes).sum(),
@@ -269,47 +253,34 @@ impl Reporter {
             alarms: self.active_alarms(summaries),
             unreachable: peers.unreachable(),
             relayed: peers.relayed(),
-            has_volatile_storage: self.parts.has_volatile_storage
-                && level >= Level::VOLATILE_STORAGE_REPORTS,
-            stats: if level >= Level::NODE_STATS { stats } else { NodeStats::default() },
-            redis_rejected: if level >= Level::REDIS_REJECTION_REPORTS {
-                rejections::counts()
-            } else {
-                BTreeMap::new()
-            },
+            has_volatile_storage: self.parts.has_volatile_storage,
+            stats,
+            redis_rejected: rejections::counts(),
             live_bytes,
-            settings,
-            downtimes,
+            settings: BTreeMap::clone(&self.parts.settings),
+            downtimes: BTreeMap::clone(&self.downtimes.load()),
             unmeasured,
-            sickness: self.parts.core.health().sickness().filter(|_| level >= Level::NODE_HEALTH),
-            ..self.minute_rates(level)
+            sickness: self.parts.core.health().sickness(),
+            ..self.minute_rates()
         }
     }
 
     /// Returns a report that has only the rates for plans.
-    fn minute_rates(&self, level: Level) -> NodeReport {
-        let mut report = NodeReport::default();
-        if level < Level::POLICY_PLANS {
-            return report;
-        }
-
+    fn minute_rates(&self) -> NodeReport {
         let samples = self.samples.lock();
-        let is_qualified = level >= Level::QUALIFIED_MEASUREMENTS;
-        report.has_partial_rates = is_qualified && !samples.covers(MINUTE);
+        let mut report =
+            NodeReport { has_partial_rates: !samples.covers(MINUTE), ..NodeReport::default() };
 
         for (partition, Requests { leader_reads, follower_reads, stale_reads, writes }) in
             samples.rates(MINUTE)
         {
-            let mut rate = leader_reads + writes;
-            if !is_qualified {
-                rate += follower_reads + stale_reads;
-            } else if follower_reads + stale_reads > 0 {
+            if follower_reads + stale_reads > 0 {
                 report.replica_reads.insert(
                     partition,
                     ReplicaReads { follower: follower_reads, stale: stale_reads },
                 );
             }
-            report.minute_rates.insert(partition, rate);
+            report.minute_rates.insert(partition, leader_reads + writes);
         }
         report
     }
@@ -409,11 +380,7 @@ impl Reporter {
     }
 
     /// Returns the partition replicas, and their sizes in the same order.
-    fn replicas(
-        &self,
-        summaries: &[GroupSummary],
-        level: Level,
-    ) -> (Vec<ReplicaReport>, Vec<ReplicaSize>) {
+    fn replicas(&self, summaries: &[GroupSummary]) -> (Vec<ReplicaReport>, Vec<ReplicaSize>) {
         let rates = self.samples.lock().rates(RECENT);
         let mut local: Vec<_> = summaries
             .iter()
@@ -427,7 +394,7 @@ impl Reporter {
             let rates = rates.get(&partition).copied().unwrap_or_default();
             ReplicaReport {
                 partition,
-                raft: RaftReport::of(summary, level),
+                raft: RaftReport::of(summary),
                 keys: size.keys,
                 bytes: size.bytes,
                 millireads: rates.leader_reads + rates.follower_reads + rates.stale_reads,
@@ -437,13 +404,6 @@ impl Reporter {
         let replicas = replicas.collect();
         (replicas, sizes)
     }
-}
-
-/// Below feature level 16, only an alarm reports a stall.
-fn stall_in(alarms: &[AlarmReport]) -> Option<Sickness> {
-    let alarm = alarms.iter().find(|it| it.code == AlarmKind::NodeStalled.code())?;
-    let stalls = [Stall::Core, Stall::Syncs, Stall::Reads].map(Sickness::Stalled);
-    stalls.into_iter().find(|it| alarm.detail.starts_with(&it.to_string()))
 }
 
 /// Returns the alarms for replicas that are known to be wrong, or that may be.

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use futures_util::future::select_ok;
 use kvadmin::view::View;
-use kvcore::Level;
 use kvcore::cluster::{Health, NodeRecord};
 use metrics::counter;
 use parking_lot::Mutex;
@@ -45,7 +44,7 @@ pub(super) fn choose(
     reaches: impl Fn(NodeId) -> bool,
     last: Option<NodeId>,
 ) -> Option<Vec<NodeId>> {
-    let view = local.view().load().filter(|view| view.state.level >= Level::RELAYS)?;
+    let view = local.view().load()?;
     // Skip a target that is down. A broken link gets at most one of its two nodes marked down, and
     // that node dials first.
     let target = &view.node(target).filter(|it| it.health != Health::Down)?.registration;

@@ -6,9 +6,6 @@ use kvapi::{ClusterStatus, NodeInfo};
 use super::{Line, Verdict, responded_suffix};
 use crate::status::phrases::{read_only_period, unfinished_upgrade};
 
-/// The feature level from which the cluster knows its nodes' settings and its last backup.
-const REPORTS_LEVEL: u8 = 16;
-
 pub(super) fn add(lines: &mut Vec<Line>, status: &ClusterStatus, warnings: Option<Vec<Warning>>) {
     let warn = |finding: Option<String>| finding.map(|it| (Verdict::Warn, it));
     let read_only = read_only_period(status).map(|it| format!("the cluster is read-only {it}"));
@@ -17,11 +14,9 @@ pub(super) fn add(lines: &mut Vec<Line>, status: &ClusterStatus, warnings: Optio
 
     let Some(warnings) = warnings else { return };
     lines.push(Line::new("tokens", [], "none expires soon"));
-    if status.feature_level >= REPORTS_LEVEL {
-        let agreement = format!("the nodes agree{}", responded_suffix(status));
-        lines.push(Line::new("settings", [], agreement));
-        lines.push(Line::new("backups", [], "none is overdue"));
-    }
+    let agreement = format!("the nodes agree{}", responded_suffix(status));
+    lines.push(Line::new("settings", [], agreement));
+    lines.push(Line::new("backups", [], "none is overdue"));
     for Warning { check, detail, .. } in warnings {
         match lines.iter_mut().find(|it| it.check == check) {
             Some(line) if line.verdict == Verdict::Pass => {

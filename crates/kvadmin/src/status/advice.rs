@@ -7,7 +7,6 @@ mod outages;
 use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
 use kvapi::alarms::{ActiveAlarm, AlarmKind, Lifetime, Severity};
 use kvapi::upkeep::TimingStatus;
-use kvcore::Level;
 use kvcore::cluster::returned_node;
 use kvcore::decisions::links::{Links, witness};
 use kvcore::health::Sickness;
@@ -201,8 +200,7 @@ fn dead_spare(view: &View, nodes: &[NodeStatus]) -> Option<String> {
     };
     let name = &nodes.iter().filter(is_down).find(is_removable)?.name;
 
-    let delay = view.state.settings.repair_after();
-    Some(match delay.filter(|_| view.state.level >= Level::DIRECT_PLANS) {
+    Some(match view.state.settings.repair_after() {
         Some(delay) => format!(
             "none; the spare {name} is forgotten once it has been down for {} (`kvctl remove \
              {name}` removes it now)",

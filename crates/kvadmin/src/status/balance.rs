@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvapi::balance::{BalanceReport, Measure};
 use kvapi::plans::PlanPreview;
-use kvcore::Level;
 use kvcore::cluster::is_repair;
 use kvcore::decisions::survey::Survey;
 use kvcore::report::Reports;
@@ -69,7 +68,7 @@ pub fn report(
     report.balanced_by.extend(state.weighting.balanced_by.requests.then_some(Measure::Requests));
 
     let figure = |skew: Skew| format!("{:.2} ({})", skew.max_over_mean, name_of(view, skew.node));
-    let mut sentences = Vec::from_iter(figures(view, [bytes.map(figure), requests.map(figure)]));
+    let mut sentences = Vec::from_iter(figures([bytes.map(figure), requests.map(figure)]));
 
     let is_settled = state.draft.is_empty()
         && !state.plans.iter().any(|plan| plan.is_in_progress())
@@ -160,7 +159,7 @@ pub(super) fn review(
             before[measure]?.max_over_mean, after[measure]?.max_over_mean
         ))
     };
-    let mut sentences = Vec::from_iter(figures(view, [0, 1].map(change)));
+    let mut sentences = Vec::from_iter(figures([0, 1].map(change)));
     if let Err(reason) = analysis.traffic
         && rebalance.is_some_and(|rebalance| !rebalance.by.requests)
     {
@@ -247,8 +246,7 @@ impl<'a> Analysis<'a> {
     }
 
     fn can_rebalance(&self) -> bool {
-        let state = &self.view.state;
-        state.level >= Level::POLICY_PLANS && state.settings.policy == TokenPolicy::Balanced
+        self.view.state.settings.policy == TokenPolicy::Balanced
     }
 
     fn rebalanced(&self, ring: &Ring, by: BalanceBy) -> Option<Skews> {
@@ -308,12 +306,8 @@ fn is_one_partition(skew: &Skew) -> bool {
     skew.largest_share * skew.max_over_mean > 1.0
 }
 
-fn figures(view: &View, values: [Option<String>; 2]) -> Option<String> {
-    let period = match values[1] {
-        None => "",
-        Some(_) if view.state.level >= Level::POLICY_PLANS => " over one minute",
-        Some(_) => " over ten seconds",
-    };
+fn figures(values: [Option<String>; 2]) -> Option<String> {
+    let period = if values[1].is_some() { " over one minute" } else { "" };
     Some(format!("{}{}{period}", PlanPreview::SKEW_PREFIX, listed(values)?))
 }
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use kvcore::Level;
 use kvcore::cluster::{ClusterCommand, PlanProposal};
 use kvcore::decisions::eviction::{Attempt, RepairObstacle, changes_of_draft};
 use kvcore::decisions::{links, targets};
@@ -101,30 +100,20 @@ pub struct Prepared {
 impl Prepared {
     /// Returns the command that adds `changes` to the draft, and freezes the inputs of this plan.
     #[must_use]
-    pub fn into_staging(self, level: Level, changes: Vec<Change>) -> ClusterCommand {
+    pub fn into_staging(self, changes: Vec<Change>) -> ClusterCommand {
         let Self { measurements, restrictions, .. } = self;
-        if level >= Level::RESTRICTED_PLANS {
-            return ClusterCommand::StageRestricted {
-                changes,
-                measurements,
-                restrictions: Box::new(restrictions),
-            };
-        }
-
-        match measurements {
-            Some(measurements) => ClusterCommand::StageMeasured { changes, measurements },
-            None => ClusterCommand::StageAll(changes),
+        ClusterCommand::StageRestricted {
+            changes,
+            measurements,
+            restrictions: Box::new(restrictions),
         }
     }
 
     /// Returns the proposal that starts the plan.
     #[must_use]
-    pub fn proposal(&self, level: Level, at_ms: u64) -> PlanProposal {
-        let mut proposal = PlanProposal::of(&self.plan, at_ms);
-        if level >= Level::PLAN_SNAPSHOT_SIZES {
-            proposal.snapshot_bytes.clone_from(&self.sizes.snapshots);
-        }
-        proposal
+    pub fn proposal(&self, at_ms: u64) -> PlanProposal {
+        let snapshot_bytes = self.sizes.snapshots.clone();
+        PlanProposal { snapshot_bytes, ..PlanProposal::of(&self.plan, at_ms) }
     }
 }
 
@@ -172,7 +161,7 @@ pub fn prepare_repair(
         targets::check_detour(&view.state, &prepared.plan, &prepared.restrictions)?;
     }
 
-    let proposal = prepared.proposal(view.state.level, at_ms);
+    let proposal = prepared.proposal(at_ms);
     Ok(ClusterCommand::Apply(Box::new(PlanProposal { kind: PlanKind::Repair, ..proposal })))
 }
 

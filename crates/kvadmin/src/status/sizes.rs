@@ -258,22 +258,10 @@ impl Partitions {
 }
 
 /// Returns a node's replicas, each with the bytes that it would take on another disk.
-///
-/// Below feature level 14, a node reports only the total size of its files. That gives the
-/// compression ratio, unless nothing is flushed yet. Any excess over the uncompressed size is
-/// garbage.
 pub(super) fn sizes_on_disk(report: &NodeReport) -> impl Iterator<Item = (&ReplicaReport, u64)> {
-    let uncompressed = sum(report.replicas.iter().map(|it| it.bytes));
-    let estimate = move |bytes: u64| match (1..uncompressed).contains(&report.data_bytes) {
-        true => {
-            let scaled = u128::from(bytes) * u128::from(report.data_bytes);
-            u64::try_from(scaled / u128::from(uncompressed)).unwrap_or(bytes)
-        }
-        false => bytes,
-    };
-    report.replicas.iter().map(move |replica| {
+    report.replicas.iter().map(|replica| {
         let reported = report.live_bytes.get(&replica.partition).copied();
-        (replica, reported.unwrap_or_else(|| estimate(replica.bytes)))
+        (replica, reported.unwrap_or(replica.bytes))
     })
 }
 

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use kvcore::Level;
 use kvcore::report::{RaftRole, Reports};
 use placement::{Amounts, NodeId, PartitionId, Ring};
 use thiserror::Error;
@@ -72,13 +71,6 @@ impl Traffic {
         for (node, report) in reports {
             for (partition, rate) in &report.minute_rates {
                 add(movable.get_mut(partition.as_usize()), *rate);
-            }
-            for replica in report.replicas.iter().filter(|_| view.state.level < Level::POLICY_PLANS)
-            {
-                add(
-                    movable.get_mut(replica.partition.as_usize()),
-                    replica.millireads.saturating_add(replica.milliwrites),
-                );
             }
             for (partition, reads) in &report.replica_reads {
                 add(follower_reads.get_mut(partition.as_usize()), reads.follower);

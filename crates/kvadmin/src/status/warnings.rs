@@ -6,7 +6,6 @@ use kvapi::alarms::WarningKind;
 use kvapi::moment::utc;
 use kvapi::warnings::Warning;
 use kvapi::words::{bytes, printable};
-use kvcore::Level;
 use kvcore::cluster::{AccessToken, ClusterState, Quota};
 use kvcore::partition::Closure;
 use kvcore::report::Reports;
@@ -226,8 +225,7 @@ pub fn describe_usage(prefix: &[u8], quota: &Quota) -> String {
 
 fn backups(state: &ClusterState, now_ms: u64) -> Option<String> {
     let since_ms = state.backed_up_ms().or(state.epochs.first().map(|it| it.activated_at_ms))?;
-    let is_overdue =
-        state.level >= Level::BACKUP_REPORTS && now_ms.saturating_sub(since_ms) > BACKUP_AGE_MS_MAX;
+    let is_overdue = now_ms.saturating_sub(since_ms) > BACKUP_AGE_MS_MAX;
     is_overdue.then(|| match state.backed_up_ms() {
         Some(began_ms) => format!("the last backup is from {}", utc(began_ms)),
         None => "no backup is on record: schedule `kvctl backup create`".to_owned(),
@@ -238,6 +236,8 @@ fn backups(state: &ClusterState, now_ms: u64) -> Option<String> {
 mod tests {
     use kvcore::report::NodeReport;
     use placement::NodeId;
+
+    use kvcore::Level;
 
     use super::*;
     use crate::test_cluster::first_view;

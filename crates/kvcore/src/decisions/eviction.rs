@@ -8,7 +8,6 @@ use placement::{Change, Hindrance, NodeId, PartitionId, Zone};
 use thiserror::Error;
 
 use crate::cluster::{ClusterState, group0_without, replacement_in};
-use crate::level::Level;
 use crate::report::{NodeReport, Reports};
 use crate::time::Time;
 
@@ -139,8 +138,7 @@ impl EvictionTimers {
     /// Returns the idle spares that have been down for the repair delay.
     #[must_use]
     pub fn overdue_spares(&self, state: &ClusterState, now: Time) -> Vec<NodeId> {
-        let delay = state.settings.repair_after().filter(|_| state.level >= Level::DIRECT_PLANS);
-        let Some(delay) = delay else { return Vec::new() };
+        let Some(delay) = state.settings.repair_after() else { return Vec::new() };
 
         let overdue = self.unplanned_since.iter().filter(|(_, since)| now.since(**since) >= delay);
         overdue.map(|(node, _)| *node).filter(|node| state.is_idle_spare(*node)).collect()
@@ -163,7 +161,7 @@ pub(super) fn repair_changes(state: &ClusterState, lost: &BTreeSet<NodeId>) -> V
     };
     let mut changes: Vec<Change> = lost.iter().map(eviction).collect();
 
-    if let Some(plan) = state.moving_plan().filter(|_| state.level >= Level::RESTRICTED_PLANS) {
+    if let Some(plan) = state.moving_plan() {
         let is_needed = !leaves_enough_nodes(state, &changes) && state.is_blocked(plan);
         if is_needed || plan.lost().next().is_some() {
             changes.extend(state.live_joins(plan));
@@ -293,7 +291,7 @@ pub fn overdue(
         }
     }
 
-    let after = state.settings.repair_after().filter(|_| state.level >= Level::REPAIRS)?;
+    let after = state.settings.repair_after()?;
     let is_overdue = |node: &NodeId| {
         state.is_down(*node)
             && !state.maintenance.contains(node)
@@ -330,17 +328,13 @@ fn is_being_replaced(state: &ClusterState, node: NodeId) -> bool {
 }
 
 fn is_progressing(state: &ClusterState, plan: &Plan) -> bool {
-    state.level >= Level::RESTRICTED_PLANS
-        && !plan.paused
-        && state.settings.transfer_rate(&plan.changes) > 0
-        && !state.is_blocked(plan)
+    !plan.paused && state.settings.transfer_rate(&plan.changes) > 0 && !state.is_blocked(plan)
 }
 
 /// Returns after how much downtime the cluster tries to evict a node, or `None` if it would not try.
 #[must_use]
 pub fn repair_delay(state: &ClusterState, node: NodeId) -> Option<Duration> {
-    let applies = state.level >= Level::REPAIRS
-        && state.ring.topology().get(node).is_some()
+    let applies = state.ring.topology().get(node).is_some()
         && !state.maintenance.contains(&node)
         && obstacle(state, node).is_none();
     state.settings.repair_after().filter(|_| applies)
@@ -385,7 +379,7 @@ pub(crate) fn outdated_group0(
     state: &ClusterState,
     down_for: &BTreeMap<NodeId, Duration>,
 ) -> Option<BTreeSet<NodeId>> {
-    if state.level < Level::REPAIRS || !state.group0_former.is_empty() {
+    if !state.group0_former.is_empty() {
         return None;
     }
 
@@ -422,7 +416,6 @@ mod tests {
     fn the_only_live_candidate_replaces_one_of_two_voters_that_are_down() {
         let mut state = bootstrapped(&["a", "b", "c", "a", "b", "c"]);
         let id = NodeId::from_u128;
-        state.level = Level::REPAIRS;
         state.settings.group0_voters = Some(5);
         let replica = state.group0[0].replica;
         state.group0.extend([5, 6].map(|node| Member { replica, node: id(node) }));
@@ -442,7 +435,6 @@ mod tests {
     fn the_repair_delay_starts_over_when_a_zone_begins_to_return() {
         let mut state = bootstrapped(&["a", "b", "c", "a", "b", "c"]);
         let id = NodeId::from_u128;
-        state.level = Level::REPAIRS;
         let mut timers = EvictionTimers::default();
         let delay = state.settings.repair_after().unwrap();
         let mut decide = |state: &ClusterState, delays: u32| {

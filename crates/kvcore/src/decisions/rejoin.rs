@@ -17,7 +17,6 @@ use super::survey::Survey;
 use super::unreadable::stuck_partitions;
 use crate::cluster::{ClusterState, Recovery};
 use crate::ids::ReplicaId;
-use crate::level::Level;
 use crate::report::{NodeReport, RaftReport, RaftRole, ReplicaReport, Reports};
 
 /// What a node outside the ring should propose.
@@ -45,7 +44,7 @@ pub fn next_step(state: &ClusterState, this_node: NodeId) -> Option<RejoinStep> 
 }
 
 fn replacement(state: &ClusterState, member: NodeId, this_node: NodeId) -> Option<RejoinStep> {
-    if state.level < Level::REPAIRS || !state.is_down(member) || !can_rebuild(state, member) {
+    if !state.is_down(member) || !can_rebuild(state, member) {
         return None;
     }
     // An operator wants this member gone, and its replacement would stay.
@@ -115,8 +114,6 @@ fn has_turned_away(plan: &Plan, node: NodeId) -> bool {
 /// The reason why a node with a corrupt store does not become its own replacement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ReplacementObstacle {
-    #[error("the cluster's upgrade is not finished")]
-    LevelTooLow,
     #[error("the cluster has no member of its name")]
     NotAMember,
     #[error("a recovery has left it out, and may lack its writes")]
@@ -132,7 +129,7 @@ impl ReplacementObstacle {
     #[must_use]
     pub fn is_permanent(self) -> bool {
         match self {
-            Self::LevelTooLow | Self::NotAMember | Self::Recovered => true,
+            Self::NotAMember | Self::Recovered => true,
             Self::MembershipNeedsIt | Self::PartitionsNeedIt => false,
         }
     }
@@ -148,10 +145,6 @@ pub fn check_self_replacement(
     name: &NodeName,
     reports: &Reports,
 ) -> Result<NodeId, ReplacementObstacle> {
-    if state.level < Level::DISK_REPAIR {
-        return Err(ReplacementObstacle::LevelTooLow);
-    }
-
     let evicted = state.departed.iter().filter(|(_, it)| it.is_evicted && it.name == *name);
     let last_evicted = evicted.max_by_key(|(_, departure)| departure.epoch).map(|(node, _)| *node);
     let registered = state.node_named(name).map(|record| record.registration.id);
@@ -207,8 +200,6 @@ pub fn check_deletion(
 /// The reason why an evicted node keeps its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum DiscardObstacle {
-    #[error("the cluster's upgrade is not finished")]
-    LevelTooLow,
     #[error("its eviction is not complete")]
     StillMember,
     #[error("the new replicas of partition {0} are not verified yet")]
@@ -229,8 +220,7 @@ impl DiscardObstacle {
     pub fn is_permanent(self) -> bool {
         match self {
             Self::Recovered | Self::OtherHistory(_) => true,
-            Self::LevelTooLow
-            | Self::StillMember
+            Self::StillMember
             | Self::Unverified(_)
             | Self::Unhealthy(_)
             | Self::UnreadableKeys(_) => false,
@@ -264,7 +254,7 @@ pub fn choose_disposal(
     let Err(obstacle) = check_discard(state, this_node, own, reports) else {
         return Ok(Disposal::Discard);
     };
-    if obstacle.is_permanent() || state.level < Level::DISK_REPAIR {
+    if obstacle.is_permanent() {
         return Err(obstacle);
     }
     let Some(departure) = state.departed.get(&this_node).filter(|it| it.is_evicted) else {
@@ -318,9 +308,6 @@ pub fn check_discard(
         check_history(replica, reports)?;
     }
 
-    if state.level < Level::REJOINS {
-        return Err(DiscardObstacle::LevelTooLow);
-    }
     if !state.is_evicted(this_node) {
         return Err(DiscardObstacle::StillMember);
     }

@@ -7,7 +7,6 @@ use placement::NodeId;
 
 use crate::cluster::ClusterState;
 use crate::ids::GroupId;
-use crate::level::Level;
 use crate::report::{RaftReport, Reports};
 
 /// Whether the reports show that group 0 and all of `node`'s partitions are served without it.
@@ -42,6 +41,5 @@ pub fn peers_serve_without(state: &ClusterState, node: NodeId, reports: &Reports
             || state.participants(*group).into_iter().any(|it| it.node == node)
     };
 
-    // Below this level, reports do not show stalls.
-    state.level >= Level::NODE_HEALTH && state.groups().filter(is_needed).all(is_served)
+    state.groups().filter(is_needed).all(is_served)
 }

@@ -4,11 +4,9 @@ use placement::{Amounts, Change, Hindrance, Restrictions, RingPlan};
 
 use super::eviction::RepairObstacle;
 use crate::cluster::ClusterState;
-use crate::level::Level;
 use crate::report::Reports;
 
-/// Returns the restrictions for a plan with these changes, given the partitions' measured `sizes`. They
-/// are empty below feature level 17.
+/// Returns the restrictions for a plan with these changes, given the partitions' measured `sizes`.
 #[must_use]
 pub fn restrictions(
     state: &ClusterState,
@@ -16,10 +14,6 @@ pub fn restrictions(
     changes: &[Change],
     sizes: Amounts,
 ) -> Restrictions {
-    if state.level < Level::RESTRICTED_PLANS {
-        return Restrictions::default();
-    }
-
     let mut restrictions = state.known_restrictions(changes);
     let all_bytes: u64 = sizes.known().sum();
     // Half of a swap would leave the ring less even than before.

@@ -334,8 +334,7 @@ fn a_stalled_node_is_no_redundancy_but_is_not_lost() {
 
 #[test]
 fn a_stalled_node_exits_only_if_a_working_majority_follows_another_leader() {
-    let mut state = three_nodes();
-    state.level = crate::Level::NODE_HEALTH;
+    let state = three_nodes();
     let may_exit = |stalled: &[u128]| {
         super::stalled_exit::peers_serve_without(
             &state,

@@ -22,7 +22,6 @@ use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::Since;
-use crate::level::Level;
 
 pub use faults::Fault;
 pub use figures::{Figures, Measurements, Signal, Workload};
@@ -64,7 +63,7 @@ pub enum Sickness {
     Crashing {
         remaining: Duration,
     },
-    /// On probation after other repeated faults. Since feature level 17.
+    /// On probation after other repeated faults.
     Flaky {
         fault: Fault,
         remaining: Duration,
@@ -169,17 +168,6 @@ pub struct Accusation {
 }
 
 impl HealthReport {
-    /// Removes what nodes at this level may be unable to decode.
-    pub(crate) fn restricted_to(self, level: Level) -> Self {
-        if level >= Level::FLAKY_NODES {
-            self
-        } else if level >= Level::NODE_HEALTH {
-            Self { accusation: None, is_slow: false, loss: LinkLoss::default(), ..self }
-        } else {
-            Self::default()
-        }
-    }
-
     /// Returns the fault that the sender has at the moment.
     fn own_fault(&self, disk_ok: bool) -> Option<Fault> {
         if self.is_stopping {

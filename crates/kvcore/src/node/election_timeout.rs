@@ -15,7 +15,6 @@ use super::disk::DiskMonitor;
 use super::gauges::Gauges;
 use crate::group::Turn;
 use crate::ids::SyncId;
-use crate::level::Level;
 use crate::settings::ELECTION_TIMEOUT_MAX;
 use crate::storage::WriteOp;
 use crate::time::Time;
@@ -53,9 +52,7 @@ impl ElectionTimeout {
     /// Called while a peer's disk stalls. Raises the timeout if `sync`, the local sync latency,
     /// counts as a stall too.
     pub fn note_stalls<R>(&mut self, sync: Duration, turn: &Turn<'_, R>) {
-        if turn.level >= Level::CONFIGURABLE_ELECTION_TIMEOUT
-            && sync >= turn.settings.scaled(turn.settings.disk_stall)
-        {
+        if sync >= turn.settings.scaled(turn.settings.disk_stall) {
             let timeout = sync.saturating_mul(RAISED_SYNCS).min(ELECTION_TIMEOUT_MAX);
             self.raised = (timeout, turn.now + RAISED_FOR);
         }

@@ -8,7 +8,6 @@ use kvadmin::commands::staging::{add_pending_evictions, resolve_changes};
 use kvadmin::status::draft::{Basis, DiskRule, Prepared};
 use kvadmin::view::View;
 use kvapi::plans::StartPlanRequest;
-use kvcore::Level;
 use kvcore::cluster::{ClusterCommand, ClusterRejection, PlanProposal};
 use migration::PlanId;
 use placement::{Change, NodeName, ReplicationFactor, Weight};
@@ -37,9 +36,6 @@ pub async fn start(
     deadline: Instant,
 ) -> Result<Started, CommandError> {
     let view = confirmed_view(service, deadline).await?;
-    if view.state.level < Level::DIRECT_PLANS {
-        return Err(ClusterRejection::LevelTooLow { needed: Level::DIRECT_PLANS }.into());
-    }
     if view.epoch() != request.base_epoch {
         let stale = ClusterRejection::StaleEpoch { base: request.base_epoch, epoch: view.epoch() };
         return Err(stale.into());
@@ -52,7 +48,7 @@ pub async fn start(
         return Ok(Started { view, prepared, plan: None });
     }
 
-    let proposal = prepared.proposal(view.state.level, clock::wall_ms());
+    let proposal = prepared.proposal(clock::wall_ms());
     let plan = propose(service, PlanProposal { is_direct: true, ..proposal }, deadline).await?;
     Ok(Started { view, prepared, plan: Some(plan) })
 }

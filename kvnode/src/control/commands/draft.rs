@@ -137,7 +137,7 @@ pub(super) async fn add_to_draft(
     let draft = view.state.draft.iter().chain(&changes).cloned().collect();
     let prepared = prepared_with(&view, draft, reports, rule, Basis::Fresh).await??;
 
-    let command = prepared.into_staging(view.state.level, changes.clone());
+    let command = prepared.into_staging(changes.clone());
     submit(service, command, deadline).await?;
     wait_until_visible(service, |state| changes.iter().all(|change| state.draft.contains(change)))
         .await;
@@ -175,9 +175,11 @@ pub async fn apply(
     rule: DiskRule,
     deadline: Instant,
 ) -> Result<PlanId, CommandError> {
-    let level = current_view(service).await?.state.level;
+    // The changes may have been staged through another node.
+    current_view(service).await?;
+
     let prepared = reviewed(service, base_epoch, digest, rule, deadline).await?;
-    propose(service, prepared.proposal(level, clock::wall_ms()), deadline).await
+    propose(service, prepared.proposal(clock::wall_ms()), deadline).await
 }
 
 /// Returns the staged plan with this base epoch and digest. The plan may have been reviewed on a

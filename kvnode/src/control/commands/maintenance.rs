@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 use kvadmin::commands::staging::resolve_name;
 use kvadmin::commands::{CommandRejection, plan_cancelled_by_maintenance};
 use kvadmin::view::View;
-use kvcore::Level;
-use kvcore::cluster::{ClusterCommand, ClusterRejection};
+use kvcore::cluster::ClusterCommand;
 use kvcore::decisions::maintenance;
 use kvcore::report::RaftRole;
 use placement::{NodeId, NodeName};
@@ -83,32 +82,15 @@ async fn begin(
     deadline: Instant,
 ) -> Result<(), CommandError> {
     let node = resolve_name(view, name)?;
-    let check = |view: &View| {
-        if view.state.is_down(node) { Ok(()) } else { view.state.check_maintenance(node) }
-    };
 
     wait_until_not_needed(service, name, node, deadline).await?;
-    check(&*newest_view(service).await?)?;
-
-    if view.state.level >= Level::CHECKED_MAINTENANCE {
-        submit(service, ClusterCommand::BeginMaintenance { node, is_exclusive }, deadline).await?;
-        return Ok(());
+    let newest = newest_view(service).await?;
+    if !newest.state.is_down(node) {
+        newest.state.check_maintenance(node)?;
     }
 
-    if is_exclusive && view.state.maintenance.contains(&node) {
-        return Err(ClusterRejection::AlreadyInMaintenance { node }.into());
-    }
-
-    // Group 0 checks nothing at this level. Of two concurrent commands, at least one sees the
-    // other and withdraws.
-    submit(service, ClusterCommand::SetMaintenance { node, on: true }, deadline).await?;
-    wait_until_visible(service, |state| state.maintenance.contains(&node)).await;
-
-    let checked = check(&*current_view(service).await?);
-    if checked.is_err() && !view.state.maintenance.contains(&node) {
-        submit(service, ClusterCommand::SetMaintenance { node, on: false }, deadline).await?;
-    }
-    Ok(checked?)
+    submit(service, ClusterCommand::BeginMaintenance { node, is_exclusive }, deadline).await?;
+    Ok(())
 }
 
 /// Waits briefly until no partition needs `node` for its majority. Another node may be just

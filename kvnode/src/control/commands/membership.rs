@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvadmin::view::View;
-use kvcore::Level;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, CommandId};
 use tokio::time::{sleep, timeout};
 
@@ -58,24 +57,19 @@ pub(crate) async fn confirmed_view(
     }
 }
 
-/// Submits a command to group 0, which applies it at most once. From feature level 14, the command
-/// is retried while its outcome is unknown.
+/// Submits a command to group 0, which applies it at most once. The command is retried while its
+/// outcome is unknown.
 pub(crate) async fn submit(
     service: &dyn AdminService,
     command: ClusterCommand,
     deadline: Instant,
 ) -> Result<ClusterOutcome, CommandError> {
-    let state = service.view().map(|view| (view.state.level, view.state.revision));
-    let outcome = match state {
-        Some((level, known)) if level >= Level::IDEMPOTENT_COMMANDS => {
-            let id = CommandId(rand::random());
-            service.journal().attribute(id, &command);
-            let command = command.idempotent(id, known);
-            send_with_retries(service, command, deadline).await?
-        }
-        // Without an ID, a second attempt could undo a command that was applied after the first.
-        Some(_) | None => service.cluster(command, deadline).await?,
-    };
+    let view = service.view().ok_or(RequestError::NotInitialised)?;
+    let id = CommandId(rand::random());
+    service.journal().attribute(id, &command);
+
+    let command = command.idempotent(id, view.state.revision);
+    let outcome = send_with_retries(service, command, deadline).await?;
     match outcome {
         ClusterOutcome::Rejected(rejection) => Err(rejection.into()),
         ClusterOutcome::Unknown => Err(RequestError::OutcomeUnknown.into()),
@@ -118,7 +112,6 @@ pub(crate) async fn wait_until_visible(
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
     use std::sync::atomic::Ordering;
 
     use futures_util::future::join;
@@ -129,11 +122,11 @@ mod tests {
     use crate::http::tests::fake::FakeNode;
 
     /// Clears the draft and loses the response. Another operator stages a change before the retry
-    /// is due. Returns the result of the first command, and the number of staged changes.
-    async fn clear_and_stage(level: Level) -> (Result<ClusterOutcome, CommandError>, usize) {
+    /// is due.
+    #[tokio::test]
+    async fn a_retried_clear_keeps_a_change_that_was_staged_after_it() {
         let fake = FakeNode::uninitialised();
-        let state = ClusterState::clone(&first_view().state);
-        fake.publish_state(Arc::new(ClusterState { level, ..state }));
+        fake.publish_state(Arc::clone(&first_view().state));
         fake.lost_responses.store(1, Ordering::Relaxed);
         let service: &dyn AdminService = &fake;
         let deadline = Instant::now() + Duration::from_secs(60);
@@ -141,19 +134,7 @@ mod tests {
         let clear = submit(service, ClusterCommand::ClearDraft, deadline);
         let (cleared, staged) = join(clear, submit(service, stage, deadline)).await;
         staged.unwrap();
-        (cleared, service.view().unwrap().state.draft.len())
-    }
-
-    #[tokio::test]
-    async fn a_retried_clear_keeps_a_change_that_was_staged_after_it() {
-        let (cleared, staged) = clear_and_stage(Level::NEWEST).await;
-        assert_eq!((cleared.unwrap(), staged), (ClusterOutcome::Done, 1));
-    }
-
-    #[tokio::test]
-    async fn below_level_14_an_unknown_outcome_is_not_retried() {
-        let (cleared, staged) = clear_and_stage(Level::SHARDS).await;
-        assert_matches!(cleared, Err(CommandError::Request(RequestError::OutcomeUnknown)));
-        assert_eq!(staged, 1);
+        assert_eq!(cleared.unwrap(), ClusterOutcome::Done);
+        assert_eq!(service.view().unwrap().state.draft.len(), 1);
     }
 }

@@ -148,7 +148,6 @@ fn rollback(
     plan: PlanId,
     may_lower_factor: bool,
 ) -> Result<PlanProposal, ClusterRejection> {
-    let may_lower_factor = may_lower_factor && state.level >= Level::POLICY_PLANS;
     Ok(PlanProposal { may_lower_factor, ..rollback_proposal(state, plan, clock::wall_ms())? })
 }
 

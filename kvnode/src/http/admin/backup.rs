@@ -18,9 +18,9 @@ use kvapi::contents::{
 };
 use kvapi::cuts::{CUT_NEEDED, KV_CUT, NO_CUT};
 use kvapi::headers::CONTENT_TYPE_DEFAULT;
+use kvcore::Version;
 use kvcore::partition::RestoredRecord;
 use kvcore::partition::transaction::CutId;
-use kvcore::{Level, Version};
 use placement::PartitionId;
 use tokio::sync::mpsc::Receiver;
 
@@ -184,7 +184,6 @@ pub async fn restore(
     caller: Caller,
     request: Request,
 ) -> Result<StatusCode, ApiError> {
-    app.require_level(Level::BACKUPS_AND_MIRRORS, "restoring a backup")?;
     if Version(above) > Version::RAISED_MAX {
         let detail = format!("`above` must be at most {}", Version::RAISED_MAX);
         return Err(reject(ProblemCode::MalformedRequest, detail));

@@ -15,8 +15,8 @@ use kvapi::balance::{
     RebalanceRequest, ReplicationFactorRequest,
 };
 use kvapi::plans::DraftAnswer;
+use kvcore::Revision;
 use kvcore::report::Reports;
-use kvcore::{Level, Revision};
 use placement::{BalanceBy, NodeId, Rebalance, ReplicationFactor};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -118,7 +118,6 @@ pub async fn stage_rebalance(
     Deadline(deadline): Deadline,
     Json(request): Json<RebalanceRequest>,
 ) -> Result<Json<DraftAnswer>, ApiError> {
-    app.require_level(Level::POLICY_PLANS, "a rebalance")?;
     let includes = |measure| request.by.is_none_or(|it| it == measure);
     let by = BalanceBy { bytes: includes(Measure::Bytes), requests: includes(Measure::Requests) };
     let rebalance = Rebalance { by, bytes_max: request.max_data_bytes };
@@ -154,7 +153,6 @@ pub async fn stage_replication_factor(
     Deadline(deadline): Deadline,
     Json(request): Json<ReplicationFactorRequest>,
 ) -> Result<Json<DraftAnswer>, ApiError> {
-    app.require_level(Level::POLICY_PLANS, "changing the replication factor")?;
     let factor = ReplicationFactor::new(request.replication_factor)
         .map_err(|error| reject(ProblemCode::MalformedRequest, error.to_string()))?;
     let params = DraftParams { ignore_disk_space };

@@ -8,7 +8,6 @@ use axum::response::Response;
 use kvapi::ProblemCode;
 use kvapi::changes::{CHANGES_PATH, ChangesRequest, PARTITIONS_MAX, PartitionCursor};
 use kvapi::headers::CONTENT_TYPE_DEFAULT;
-use kvcore::Level;
 use kvcore::partition::ChangeCursor;
 use kvcore::partition::transaction::CutId;
 use placement::PartitionId;
@@ -40,7 +39,6 @@ pub async fn read_changes(
     Json(request): Json<ChangesRequest>,
 ) -> Result<Response, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
-    app.require_level(Level::CONTINUOUS_BACKUPS, "a continuous backup")?;
     super::closure::require_admin_if_closed(&app, &caller).await?;
 
     let malformed = |detail: &str| reject(ProblemCode::MalformedRequest, detail.to_owned());

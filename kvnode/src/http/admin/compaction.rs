@@ -10,7 +10,6 @@ use kvadmin::commands::CommandRejection;
 use kvapi::compaction::{
     COMPACTION_PATH, CompactionRequest, CompactionState, CompactionStatus, NodeCompaction,
 };
-use kvcore::Level;
 use placement::{NodeId, NodeName};
 
 use crate::frontend::rejection::{ApiError, not_initialised};
@@ -70,11 +69,6 @@ async fn call_nodes(
     call: CompactionCall,
     deadline: Instant,
 ) -> Result<CompactionStatus, ApiError> {
-    if app.require_level(Level::MANUAL_COMPACTION, "").is_err() {
-        // The upgrade may have just finished, and this node's view may be behind.
-        app.admin().newest_view().await;
-    }
-    app.require_level(Level::MANUAL_COMPACTION, "compacting on demand")?;
     let nodes = select(app, names)?;
     let now = Instant::now();
     let deadline = now + PEER_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);

@@ -44,13 +44,9 @@ pub async fn take_cut(
     headers: HeaderMap,
     Json(request): Json<CutRequest>,
 ) -> Result<Json<Cut>, ApiError> {
-    // The local view may be behind, and transactions may already run.
+    // The local view may not show yet that the upgrade is finished.
     let view = app.admin().newest_view().await.ok_or_else(not_initialised)?;
     let mut kind = wanted_kind(request);
-    if view.state.level < Level::TRANSACTIONS && kind == WantedKind::AtomicIfNeeded {
-        return Ok(Json(Cut::default()));
-    }
-
     let is_admin = caller.require(Permission::Admin).is_ok();
     let has_budget = view.state.level >= Level::HOLD_BUDGET;
     let mut fallback = None;
@@ -65,7 +61,6 @@ pub async fn take_cut(
         | WantedKind::Atomic
         | WantedKind::AtomicIfNeeded => {}
     }
-    app.require_level(Level::TRANSACTIONS, "a cut")?;
 
     let timeout = kvapi::headers::timeout(&headers).ok().flatten().unwrap_or(TIMEOUT_MAX);
     let deadline = clock::cutoff(Instant::now() + timeout.min(TIMEOUT_MAX));
@@ -126,7 +121,6 @@ pub async fn release_cut(
 }
 
 async fn retain(app: &App, cut: CutRef, retention: CutRetention) -> Result<Json<CutRef>, ApiError> {
-    app.require_level(Level::TRANSACTIONS, "a cut")?;
     let invalid = || reject(ProblemCode::MalformedRequest, "`id` must be 16 hexadecimal digits");
     app.admin().retain_cut(CutId::parse(&cut.id).ok_or_else(invalid)?, retention).await;
     Ok(Json(cut))

@@ -13,7 +13,6 @@ use kvapi::diagnostics::{
     LOG_LEVEL_PATH, LOG_LEVEL_RESET, LogLevelRequest, LogLevels, SLOW_PATH, SlowRequest,
     SlowRequests,
 };
-use kvcore::Level;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -60,7 +59,6 @@ pub async fn slow_requests(
     Params(params): Params<SlowParams>,
     Deadline(deadline): Deadline,
 ) -> Result<Json<SlowRequests>, ApiError> {
-    app.require_level(Level::DIAGNOSTICS, "listing slow requests")?;
     let limit = params.limit.unwrap_or(SLOW_LIMIT_DEFAULT).into();
     let responses =
         query_nodes(&app, &[], DiagnosticQuery::SlowRequests { limit }, deadline).await?;
@@ -157,7 +155,6 @@ async fn query_levels(
     level: Option<String>,
     deadline: Instant,
 ) -> Result<Json<LogLevels>, ApiError> {
-    app.require_level(Level::DIAGNOSTICS, "changing the log level")?;
     let responses = query_nodes(app, names, DiagnosticQuery::LogLevel(level), deadline).await?;
 
     let mut levels = LogLevels::default();

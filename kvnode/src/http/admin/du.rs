@@ -10,9 +10,9 @@ use kvadmin::status;
 use kvadmin::view::View;
 use kvapi::ProblemCode;
 use kvapi::du::{DU_PATH, DU_TIMEOUT, DiskUsage, DiskUsageRequest, KeyGroup, LargeKey, NodeDisk};
+use kvcore::Overload;
 use kvcore::cluster::AccessTokenId;
 use kvcore::report::{NodeReport, RaftRole};
-use kvcore::{Level, Overload};
 use parking_lot::Mutex;
 use placement::{NodeId, PartitionId};
 use storage::{Amount, Breakdown, DiskUse, UsageQuery};
@@ -69,7 +69,6 @@ pub async fn disk_usage(
     caller
         .require(Permission::Read(&query.prefix))
         .map_err(|error| error.into_problem().with_hint(hint))?;
-    app.require_level(Level::DIAGNOSTICS, "adding up keys by prefix")?;
     super::closure::require_admin_if_closed(&app, &caller).await?;
 
     // The other nodes continue if the client disconnects, so the slot must outlast the request too.

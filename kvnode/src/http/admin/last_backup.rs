@@ -4,15 +4,12 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use kvapi::last_backup::{BackupReport, LAST_BACKUP_PATH, LastBackup};
-use kvcore::Level;
 use kvcore::cluster::ClusterCommand;
 
 use crate::control::commands;
 use crate::frontend::rejection::{ApiError, not_initialised};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
-
-const FEATURE: &str = "the time of the last backup";
 
 /// Get the time and age of the last complete backup or recovery point.
 #[utoipa::path(
@@ -25,7 +22,6 @@ pub async fn last_backup(
     _: Params<NoParams>,
 ) -> Result<Json<LastBackup>, ApiError> {
     let view = app.admin().newest_view().await.ok_or_else(not_initialised)?;
-    app.require_level(Level::BACKUP_REPORTS, FEATURE)?;
     Ok(Json(LastBackup::new(view.state.backed_up_ms(), app.service().clock_ms())))
 }
 
@@ -44,7 +40,6 @@ pub async fn report_backup(
     Deadline(deadline): Deadline,
     Json(report): Json<BackupReport>,
 ) -> Result<Json<BackupReport>, ApiError> {
-    app.require_level(Level::BACKUP_REPORTS, FEATURE)?;
     let command = ClusterCommand::RecordBackup {
         began_ms: report.began_ms,
         at_ms: 0,

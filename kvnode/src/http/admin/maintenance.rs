@@ -8,8 +8,8 @@ use kvapi::upkeep::{
     MaintenanceAnswer, MaintenanceRequest, READ_ONLY_PATH, ReadOnlyAnswer, ReadOnlyRequest,
 };
 use kvapi::{Outcome, Problem, ProblemCode, Retry};
+use kvcore::Version;
 use kvcore::partition::Closure;
-use kvcore::{Level, Version};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -79,7 +79,6 @@ pub async fn set_read_only(
     Deadline(deadline): Deadline,
     Json(ReadOnlyRequest { on, for_ms }): Json<ReadOnlyRequest>,
 ) -> Result<Json<ReadOnlyAnswer>, ApiError> {
-    app.require_level(Level::BACKUPS_AND_MIRRORS, "making a cluster read-only")?;
     let millis = if on { for_ms.unwrap_or(u64::MAX) } else { 0 };
     let set = app.admin().set_read_only(millis, deadline).await;
     let mut line = match millis {

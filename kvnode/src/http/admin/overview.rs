@@ -6,7 +6,6 @@ use axum::extract::State;
 use kvadmin::status;
 use kvapi::last_backup::LastBackup;
 use kvapi::overview::{OVERVIEW_PATH, Overview};
-use kvcore::Level;
 
 use super::balance;
 use super::cluster::{ReplicasParams, status_of, view_and_reports};
@@ -45,9 +44,7 @@ pub async fn overview(
     overview.usage = Some(status::usage(&view, &reports));
     overview.recording =
         Some(status::recording(&reports)).filter(|recording| recording.partitions > 0);
-    if view.state.level >= Level::BACKUP_REPORTS {
-        overview.last_backup = Some(LastBackup::new(view.state.backed_up_ms(), now_ms));
-    }
+    overview.last_backup = Some(LastBackup::new(view.state.backed_up_ms(), now_ms));
 
     let balance = balance::report_of(&app, view, reports, hot_keys).await?;
     overview.balance = Some(balance::visible_to(&caller, balance));

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use kvapi::quotas::{QUOTAS_PATH, Quota, QuotaRequest, Quotas};
-use kvcore::Level;
 use kvcore::cluster::{ClusterCommand, ClusterState};
 
 use super::rate_limits::parse_prefix;
@@ -41,7 +40,6 @@ pub async fn set_quota(
     Json(request): Json<QuotaRequest>,
 ) -> Result<Json<Quotas>, ApiError> {
     let prefix = parse_prefix(request.prefix, request.prefix_b64, "quota")?;
-    app.require_level(Level::STORAGE_QUOTAS, "a storage quota")?;
 
     let bytes_max = request.bytes;
     let command = ClusterCommand::SetQuota { prefix: prefix.clone(), bytes_max };

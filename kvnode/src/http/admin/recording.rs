@@ -6,7 +6,6 @@ use axum::extract::State;
 use kvadmin::status;
 use kvapi::changes::{RECORDING_PATH, Recording, STOP_RECORDING_PATH, StopRecordingRequest};
 use kvapi::{Outcome, Retry};
-use kvcore::Level;
 
 use crate::control::survey;
 use crate::frontend::rejection::{ApiError, not_initialised, request_rejection};
@@ -25,7 +24,6 @@ pub async fn recording(
     Deadline(deadline): Deadline,
 ) -> Result<Json<Recording>, ApiError> {
     app.admin().view().ok_or_else(not_initialised)?;
-    app.require_level(Level::LONG_RECORDING, "the state of the recording")?;
 
     let reports = survey::reports(app.admin(), deadline).await;
     Ok(Json(status::recording(&reports)))
@@ -47,7 +45,6 @@ pub async fn stop_recording(
     _: Json<StopRecordingRequest>,
 ) -> Result<Json<Recording>, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
-    app.require_level(Level::LONG_RECORDING, "stopping the recording")?;
 
     if let Err(error) = app.admin().stop_recording(deadline).await {
         let mut problem = request_rejection(error, Some(&view)).into_problem();

@@ -12,7 +12,6 @@ use kvapi::token::{
     self, CreateToken, CreatedToken, ListedToken, REVOKE_TOKEN_PATH, RevokeToken, TOKENS_PATH,
     TokenInfo, TokenList, Tokens,
 };
-use kvcore::Level;
 use kvcore::cluster::{AccessToken, AccessTokenId, ClusterCommand, ClusterState};
 
 use super::diagnostics::query_nodes;
@@ -38,14 +37,12 @@ pub async fn tokens(
 
     let mut list = TokenList::default();
     let mut nodes = Vec::new();
-    if view.state.level >= Level::DIAGNOSTICS {
-        app.activity().tokens.note_nodes(&view.state);
-        let responses = query_nodes(&app, &[], DiagnosticQuery::TokenUses, deadline).await?;
-        list.silent = responses.silent;
-        for (_, response) in responses.received {
-            if let Diagnostic::TokenUses(uses) = response {
-                nodes.push(uses);
-            }
+    app.activity().tokens.note_nodes(&view.state);
+    let responses = query_nodes(&app, &[], DiagnosticQuery::TokenUses, deadline).await?;
+    list.silent = responses.silent;
+    for (_, response) in responses.received {
+        if let Diagnostic::TokenUses(uses) = response {
+            nodes.push(uses);
         }
     }
 

@@ -36,18 +36,9 @@ async fn a_partly_applied_read_only_command_has_an_unknown_outcome() {
 }
 
 #[tokio::test]
-async fn compactions_need_feature_level_7() {
+async fn a_compaction_rejects_an_unknown_field() {
     const START: &str = "POST /v1/admin/compaction";
     let server = TestServer::bootstrapped().await;
-    let mut state = (*first_view().state).clone();
-    state.level = Level::OVERLAPPING_PLAN_RECOVERY;
-    server.backend().publish_state(state.into());
-    for (call, body) in [(START, &b"{}"[..]), ("GET /v1/admin/compaction", b"")] {
-        let response = server.connect().await.request(call, JSON, body).await;
-        assert_eq!(response.code(), "not-implemented");
-        assert!(String::from_utf8_lossy(&response.body).contains("kvctl upgrade finish"));
-    }
-    assert_eq!(server.connect().await.request(FINISH, JSON, b"{}").await.status, 200);
     assert_eq!(server.connect().await.request(START, JSON, b"{}").await.status, 200);
     // A misspelled field must not select all nodes.
     let response = server.connect().await.request(START, JSON, br#"{"node":["n1"]}"#).await;

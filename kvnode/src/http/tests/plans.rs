@@ -395,16 +395,13 @@ fn report_sizes(operator: &Operator, spare: u128, change: impl Fn(&mut NodeRepor
 #[tokio::test]
 async fn a_plan_counts_the_bytes_on_disk() {
     let operator = Operator::new().await;
-    // Below feature level 14, only the size of all files is known.
-    report_sizes(&operator, 4, |source| source.data_bytes = 2 << 20);
-    let draft = operator.stage(json!([{ "change": "join", "node": "n4" }])).await;
-    assert_eq!(draft["preview"]["bytes_moved"], 1 << 20);
-    // Those files may be mostly garbage.
+    // The files may be mostly garbage.
     report_sizes(&operator, 4, |source| {
         source.data_bytes = 1 << 30;
         source.live_bytes = (0..16).map(|it| (PartitionId::new(it), 1000)).collect();
     });
-    assert_eq!(operator.get("/v1/admin/plan").await["preview"]["bytes_moved"], 8000);
+    let draft = operator.stage(json!([{ "change": "join", "node": "n4" }])).await;
+    assert_eq!(draft["preview"]["bytes_moved"], 8000);
 }
 
 #[tokio::test]
@@ -438,7 +435,9 @@ async fn status_does_not_advise_a_replacement_that_would_be_rejected() {
     let hint = operator.get("/v1/admin/status").await["hint"].to_string();
     assert!(hint.contains("would receive 16.0 MiB"), "{hint}");
     assert!(hint.contains("`kvctl replace n2 --now --ignore-disk-space`"), "{hint}");
-    report_sizes(&operator, 5, |source| source.data_bytes = 2 << 20);
+    report_sizes(&operator, 5, |source| {
+        source.live_bytes = (0..16).map(|it| (PartitionId::new(it), 128 << 10)).collect();
+    });
     let hint = operator.get("/v1/admin/status").await["hint"].to_string();
     assert!(hint.contains("`kvctl replace n2 --now`"), "{hint}");
 }

@@ -2,8 +2,8 @@ use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kvcore::Revision;
 use kvcore::message::PeerMessage;
-use kvcore::{Level, Revision};
 use placement::NodeId;
 use tokio::net::TcpListener;
 
@@ -23,7 +23,7 @@ struct Cut {
     _listeners: [Listener; 2],
 }
 
-async fn cut(ca: Option<&TestCa>, level: Level) -> Cut {
+async fn cut(ca: Option<&TestCa>) -> Cut {
     let ((silent, nowhere), (second, at_second), (third, at_third)) =
         (socket().await, socket().await, socket().await);
     let node = |number: u128, address_of_two: &str| {
@@ -33,8 +33,7 @@ async fn cut(ca: Option<&TestCa>, level: Level) -> Cut {
             registration(3, &at_third),
         ];
         let own = all[number as usize - 1].clone();
-        let mut state = state(CLUSTER, all);
-        state.level = level;
+        let state = state(CLUSTER, all);
         member(own, &state).with_credentials(ca.map(|it| it.node(&format!("n{number}"))))
     };
     let [two, three] =
@@ -50,7 +49,7 @@ fn message() -> Vec<PeerMessage> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_third_node_relays_until_the_direct_route_is_back() {
     for ca in [None, Some(TestCa::new())] {
-        let Cut { one, two, three, silent, _listeners } = cut(ca.as_ref(), Level::NEWEST).await;
+        let Cut { one, two, three, silent, _listeners } = cut(ca.as_ref()).await;
         let to = two.local.id();
         one.send(to, message());
         wait_for("the message", || two.message_count() == 1).await;
@@ -69,14 +68,6 @@ async fn a_third_node_relays_until_the_direct_route_is_back() {
         .await;
         wait_for("every message", || two.message_count() == sent).await;
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_relayed_before_the_upgrade_is_finished() {
-    let cut = cut(None, Level::FENCING).await;
-    cut.one.send(cut.two.local.id(), message());
-    wait_for("the failure", || !cut.one.unreachable().is_empty()).await;
-    assert_eq!(cut.two.message_count(), 0);
 }
 
 #[tokio::test]

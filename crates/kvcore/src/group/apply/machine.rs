@@ -13,7 +13,6 @@ use crate::group::write::event_retention::EventRetention;
 use crate::group::write::expiry::ExpiryTracker;
 use crate::group::write::proposals::Outcomes;
 use crate::ids::{LogIndex, Revision};
-use crate::level::Level;
 use crate::partition::transaction::{Intent, TransactionCommand};
 use crate::partition::{Command, EntryPayload, Forecast, Records, RowRead, WriteOutcome};
 use crate::storage::{FetchedRow, PrefetchTicket, Store, StoreError, WriteOp};
@@ -132,10 +131,7 @@ impl StateMachine {
                     turn.view_changes.push(change.clone());
                     // Write the full state rarely, because it takes a megabyte in a large cluster.
                     self.incremental_changes += 1;
-                    if next.level != level
-                        || level < Level::VIEW_DELTAS
-                        || self.incremental_changes >= INCREMENTAL_CHANGES_MAX
-                    {
+                    if next.level != level || self.incremental_changes >= INCREMENTAL_CHANGES_MAX {
                         self.incremental_changes = 0;
                         turn.write(WriteOp::Cluster { state: Arc::clone(current) });
                     } else {

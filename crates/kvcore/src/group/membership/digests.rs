@@ -23,8 +23,6 @@ pub(super) struct PendingComparison {
     pub term: Term,
     pub index: LogIndex,
     pub since: Time,
-    /// How long this replica took to compute its own digest.
-    pub own_duration: Option<Duration>,
     /// How long the last digest took to arrive.
     pub slowest: Option<Duration>,
     pub roles: ComparisonRoles,
@@ -47,7 +45,6 @@ impl PendingComparison {
         self.since = own.since;
         let Some((digest, duration)) = &own.result else { return };
 
-        self.own_duration = Some(*duration);
         self.slowest = Some(*duration);
         self.digests.insert(leader, Some(digest.clone()));
         self.origins.insert(leader, own.origin(level));

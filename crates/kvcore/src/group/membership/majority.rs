@@ -76,7 +76,7 @@ pub(super) fn judge(raft: &RaftGroup, pending: &PendingComparison, level: Level)
         let mut origin = pending.origins.get(&member.replica).copied().unwrap_or_default();
         if level < Level::VERDICTS {
             // This only lets the alarm name a node.
-            origin.is_independent = level >= Level::DAMAGE_REPORTS && origin.copied_from.is_none();
+            origin.is_independent = origin.copied_from.is_none();
         }
         let role = match configuration.is_voter(member.replica) {
             true if configuration.is_staying_voter(member.replica) => Role::Voter,

@@ -79,9 +79,8 @@ impl OwnDigest {
     /// Returns whether the digest may still take part in a comparison. An operator who requests a
     /// scrub expects the data to be read again.
     pub fn is_valid<R>(&self, raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
-        let predates_request = self.purpose == Purpose::Scrub
-            && turn.level >= Level::RESUMED_COMPARISONS
-            && self.scrub_requested_ms != scrub_requested_ms(turn);
+        let predates_request =
+            self.purpose == Purpose::Scrub && self.scrub_requested_ms != scrub_requested_ms(turn);
 
         self.generation == raft.log().record.generation
             && !raft.is_damaged()
@@ -92,8 +91,8 @@ impl OwnDigest {
     /// Returns the origin as the cluster's feature level reports it.
     pub fn origin(&self, level: Level) -> DigestOrigin {
         DigestOrigin {
-            generation: (level >= Level::GATE_REUSE).then_some(self.generation),
-            copied_from: self.copied_from.filter(|_| level >= Level::DAMAGE_REPORTS),
+            generation: Some(self.generation),
+            copied_from: self.copied_from,
             is_independent: self.is_independent && level >= Level::VERDICTS,
             version: if level >= Level::VERDICTS { self.version } else { Version::default() },
         }
@@ -112,7 +111,11 @@ impl OwnDigest {
             replica: raft.id,
             index: self.index,
             digest: digest.cloned().map(Box::new),
-            origin: self.origin(turn.level),
+            origin: self.origin(if turn.faults.level_ignored() {
+                Level::NEWEST
+            } else {
+                turn.level
+            }),
         };
         turn.effects.push(Effect::Send { to, message });
     }

@@ -10,7 +10,6 @@ mod resume;
 mod scrub;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use migration::{ComparisonRoles, Installation, Verification};
 use placement::NodeId;
@@ -24,24 +23,18 @@ use crate::group::turn::Turn;
 use crate::group::write::proposals::Outcomes;
 use crate::group::write::propose::Proposer;
 use crate::ids::{LogIndex, ReplicaId};
-use crate::level::Level;
 use crate::message::DigestOrigin;
 use crate::partition::{
     Command, Difference, EntryPayload, PartitionDigest, RangeSet, WriteOutcome,
 };
 use crate::time::Time;
 
-/// The comparison timeout is doubled at most this many times. That gives over three days, which is
-/// enough to read any disk.
-const DOUBLINGS_MAX: u32 = 16;
 /// Another replica may take this many times as long as the leader to compute its digest, because a
 /// new node computes digests for many leaders.
 const SLOWDOWN_MAX: u32 = 16;
 /// A departing replica may take this many times as long as all others. Its digest only saves a rollback
 /// from comparing again.
 const DEPARTING_SLOWDOWN_MAX: u32 = 4;
-/// The initial timeout of a scrub, which reads the data at a limited rate.
-const SCRUB_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The comparison state of one replica.
 #[derive(Debug, Default)]
@@ -50,8 +43,6 @@ pub(crate) struct Verifier {
     boundary: Option<Boundary>,
     pending: Option<PendingComparison>,
     last: Option<Verification>,
-    /// The number of consecutive comparisons that timed out.
-    timeouts: u32,
     /// The replica that has kept comparisons for a move from ending.
     late: Option<ReplicaId>,
     /// The due time of the last completed scrub, in Unix milliseconds. It is kept because the
@@ -221,7 +212,6 @@ impl Verifier {
             term: raft.term(),
             index: LogIndex(0),
             since: turn.now,
-            own_duration: None,
             slowest: None,
             roles,
             scrub_due_ms,
@@ -304,7 +294,7 @@ impl Verifier {
         }
     }
 
-    /// Interrupts the comparison after a leader change, the silence of a participant or a timeout.
+    /// Interrupts the comparison after a leader change or the silence of a participant.
     /// Ends it if only departing replicas are late.
     fn check_pending<R>(
         &mut self,
@@ -331,14 +321,6 @@ impl Verifier {
         };
         let has_silent_replica = pending.replicas.iter().any(is_silent);
 
-        // With queries, a lost response needs no timeout.
-        let first = if pending.is_scrub() { SCRUB_TIMEOUT } else { for_move };
-        let timeout = timeout(first, self.timeouts);
-        let has_timed_out = turn.level < Level::RESUMED_COMPARISONS
-            && pending.own_duration.is_some_and(|duration| {
-                turn.now.since(pending.since) >= timeout.max(duration.saturating_mul(SLOWDOWN_MAX))
-            });
-
         if pending.missing(raft.id).is_empty() {
             self.conclude(raft, proposer, turn);
         } else if pending.is_sufficient(raft.id) {
@@ -347,9 +329,6 @@ impl Verifier {
             }
         } else if has_silent_replica || (pending.is_scrub() && raft.is_sending_snapshot()) {
             self.pending = None;
-        } else if has_timed_out {
-            self.pending = None;
-            self.timeouts += 1;
         }
     }
 
@@ -420,9 +399,6 @@ impl Verifier {
             pending.replicas.extend(members.iter().find(|it| it.replica == replica));
         }
 
-        if replica == own {
-            pending.own_duration = Some(turn.now.since(pending.since));
-        }
         if replica == own || pending.replicas.iter().any(|it| it.replica == replica) {
             pending.slowest = Some(turn.now.since(pending.since));
             pending.digests.insert(replica, digest);
@@ -434,24 +410,9 @@ impl Verifier {
     }
 }
 
-/// Returns how long to wait for the digests after `timeouts` consecutive comparisons have timed
-/// out.
-fn timeout(first: Duration, timeouts: u32) -> Duration {
-    first * (1 << timeouts.min(DOUBLINGS_MAX))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_partition_that_takes_a_day_to_read_is_eventually_compared() {
-        let first = Duration::from_secs(5);
-        assert_eq!(timeout(first, 0), first);
-        let day = Duration::from_secs(24 * 3600);
-        assert!((0..20).any(|timeouts| timeout(first, timeouts) > day));
-        assert!(timeout(first, u32::MAX) > day);
-    }
 
     #[test]
     fn a_match_is_dropped_when_a_compared_replica_discards_its_data() {

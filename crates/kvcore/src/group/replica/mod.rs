@@ -185,7 +185,7 @@ impl<R> Replica<R> {
     pub fn snapshot_built(&mut self, built: Option<BuiltSnapshot>, turn: &mut Turn<'_, R>) {
         let wanted = self.transfers.snapshots_in_use(turn.now, turn.settings);
         self.offers.built(&mut self.raft, built, &wanted, turn);
-        if !self.raft.may_offer_snapshots(turn) {
+        if self.raft.is_damaged() {
             self.offers.drop_all(&mut self.raft, turn);
         }
     }

@@ -73,9 +73,7 @@ impl<R> Replica<R> {
         self.raft.mark_damaged(damage);
         self.proposer.reject_waiting(&self.raft, turn);
         self.reads.reject(&self.raft, turn);
-        if !self.raft.may_offer_snapshots(turn) {
-            self.offers.drop_all(&mut self.raft, turn);
-        }
+        self.offers.drop_all(&mut self.raft, turn);
     }
 
     /// Returns whether committed entries may be applied. A damaged replica applies as far as it can,
@@ -95,9 +93,7 @@ impl<R> Replica<R> {
 
         if self.incoming.is_downloading() {
             self.rebuilder.cancel(&self.raft, turn);
-        } else if turn.level >= Level::MERGED_REBUILDS
-            && let Some(others) = self.rebuilder.survey(&self.raft, turn)
-        {
+        } else if let Some(others) = self.rebuilder.survey(&self.raft, turn) {
             self.rebuilder.is_request_futile = self.is_request_futile(&others);
             let damaged = others.iter().filter(|other| other.data != DataState::Healthy);
             self.rebuilder.damaged = damaged.map(|other| other.source.member.replica).collect();
@@ -252,10 +248,8 @@ impl<R> Replica<R> {
         }
 
         let record = &mut self.raft.raw.mut_store().record;
-        if turn.level >= Level::DAMAGE_REPORTS {
-            record.copied_from = copied_from;
-            record.needs_comparison |= is_repair;
-        }
+        record.copied_from = copied_from;
+        record.needs_comparison |= is_repair;
         record.trust.needs_snapshot = None;
         let old = std::mem::replace(&mut record.generation, generation);
         assert!(generation > old, "data is installed into a newer generation");

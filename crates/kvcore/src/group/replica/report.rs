@@ -15,7 +15,6 @@ use crate::event::Effect;
 use crate::group::Turn;
 use crate::group::replica::summary::{GroupSummary, Role};
 use crate::ids::{LogIndex, LogPosition, ReplicaId, Term};
-use crate::level::Level;
 use crate::message::{PeerMessage, TransferFailure};
 use crate::time::Time;
 
@@ -119,8 +118,7 @@ impl<R> Replica<R> {
                 .filter(|id| !configuration.contains(*id))
                 .collect(),
             installations: self.verifier.installations(),
-            is_mismatch_known: turn.level >= Level::GATE_REUSE
-                && self.verifier.difference(&self.raft).is_some(),
+            is_mismatch_known: self.verifier.difference(&self.raft).is_some(),
         }
     }
 

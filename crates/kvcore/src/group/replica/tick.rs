@@ -10,7 +10,6 @@ use raft::{INVALID_INDEX, ProgressState, StateRole};
 use super::Replica;
 use crate::group::read::freshness::HeartbeatTimes;
 use crate::group::turn::{HeartbeatsDue, Turn};
-use crate::level::Level;
 use crate::message::GroupHeartbeat;
 use crate::time::Time;
 
@@ -94,8 +93,7 @@ impl<R> Replica<R> {
     pub(super) fn can_coalesce_heartbeats(&self, turn: &Turn<'_, R>) -> bool {
         let inner = &self.raft.raw.raft;
         let last = inner.raft_log.last_index();
-        turn.level >= Level::BATCHED_HEARTBEATS
-            && inner.state == StateRole::Leader
+        inner.state == StateRole::Leader
             && !turn.is_disk_hung
             && inner.raft_log.committed == last
             && inner.lead_transferee.is_none()

@@ -21,7 +21,6 @@ use crate::event::Effect;
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId, Term};
-use crate::level::Level;
 use crate::log_summary::{LogSummary, TERM_RANGES_MAX, TermRange};
 use crate::message::PeerMessage;
 use crate::time::Time;
@@ -94,7 +93,7 @@ impl LogMatcher {
     /// Returns whether a leader may overwrite or destroy this log without a comparison.
     fn is_exempt<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
         let is_empty = raft.log().last() == LogIndex(0);
-        is_empty || turn.level < Level::LOG_COMPARISON || turn.faults.logs_not_compared()
+        is_empty || turn.faults.logs_not_compared()
     }
 
     /// Returns whether this log is known not to contradict the log of a leader on `node`.
@@ -181,9 +180,6 @@ impl LogMatcher {
             return;
         }
         self.marked_term = term;
-        if turn.level < Level::LOG_COMPARISON {
-            return;
-        }
         let inner = &mut raft.raw.raft;
         let unstable =
             inner.r.raft_log.unstable.entries.iter_mut().find(|it| it.term == term.get());

@@ -107,7 +107,7 @@ impl Offers {
     ) {
         if !raft.log().take_wanted_snapshot()
             || self.building
-            || !raft.may_offer_snapshots(turn)
+            || raft.is_damaged()
             || turn.now < self.build_not_before
             || !self.has_waited_for_reports(turn)
         {

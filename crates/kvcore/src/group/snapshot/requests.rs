@@ -4,9 +4,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_INDEX, ProgressState};
 
 use crate::group::raft_group::RaftGroup;
-use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId};
-use crate::level::Level;
 
 impl RaftGroup {
     /// Requests a snapshot of the whole local log from the leader. Called repeatedly until it arrives.
@@ -33,11 +31,6 @@ impl RaftGroup {
         let droppable = self.committed()..self.requested_snapshot();
         message.get_msg_type() == MessageType::MsgSnapshot
             && droppable.contains(&LogIndex(message.get_snapshot().get_metadata().index))
-    }
-
-    /// A damaged replica's snapshot would fail. Before rebuilds, it is the only chance of a repair.
-    pub fn may_offer_snapshots<R>(&self, turn: &Turn<'_, R>) -> bool {
-        !self.is_damaged() || turn.level < Level::MERGED_REBUILDS
     }
 
     /// Makes this leader probe a follower that seems to need a snapshot, if the follower's log ends at

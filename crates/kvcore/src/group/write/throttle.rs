@@ -10,7 +10,6 @@ use crate::flow::{Limit, Voter};
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::ids::{GroupId, ReplicaId};
-use crate::level::Level;
 use crate::message::FreeSpace;
 use crate::time::Time;
 
@@ -29,11 +28,6 @@ pub(crate) fn admit<R>(
     };
 
     let own = turn.flow.local();
-    if turn.level < Level::FLOW_CONTROL {
-        // Below level 7, other nodes do not report their load.
-        return turn.flow.admit(own.pressure, bytes, turn.now);
-    }
-
     let voter = |&id: &ReplicaId| {
         if id == raft.id {
             return Voter { load: own, is_following: true };

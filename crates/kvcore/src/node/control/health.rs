@@ -13,7 +13,6 @@ use crate::event::Effect;
 use crate::group::Turn;
 use crate::health::{Link, LinkMonitor, Measurements, Segments, Signal, Stall};
 use crate::ids::GroupId;
-use crate::level::Level;
 use crate::shard_message::Change;
 
 impl<R> Control<R> {
@@ -62,8 +61,7 @@ impl<R> Control<R> {
     }
 
     pub(super) fn publish_health(&mut self, turn: &mut Turn<'_, R>) {
-        // Below this level, peers would return the leaderships that a sick node transfers.
-        let Some(view) = self.host.view.as_ref().filter(|it| it.level >= Level::NODE_HEALTH) else {
+        let Some(view) = &self.host.view else {
             return;
         };
         let local = self.host.node;

@@ -9,14 +9,12 @@ use super::Control;
 use crate::clocks::ClockSample;
 use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, HealthSettings};
 use crate::event::Effect;
-use crate::flow::log_space::{LogPressure, RetainedLogs};
-use crate::flow::{Limit, Load, Pace, Pressure};
+use crate::flow::log_space::RetainedLogs;
+use crate::flow::{Limit, Pace, Pressure};
 use crate::group::Turn;
 use crate::health::{HealthReport, Received};
-use crate::level::Level;
-use crate::message::{FreeSpace, LedPartitions, NodeHeartbeat, PeerMessage};
+use crate::message::{LedPartitions, NodeHeartbeat, PeerMessage};
 use crate::shard_message::Change;
-use crate::shards::Shards;
 
 /// How long to wait for a requested view before sending the request to another node.
 const VIEW_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +46,7 @@ impl<R> Control<R> {
             at: turn.now,
             overdue_at: turn.now + heartbeat_interval(&view, turn) + lateness_max,
         };
-        if view.level >= Level::NODE_HEALTH && self.monitor.peers.note_heartbeat(from, received) {
+        if self.monitor.peers.note_heartbeat(from, received) {
             self.publish_health(turn);
         }
 
@@ -79,16 +77,14 @@ impl<R> Control<R> {
             Pressure::of(Limit::ApplyBacklog, unapplied, turn.settings.unapplied_bytes_max);
         if let Some(load) = turn.flow.measure(backlog, turn.now) {
             turn.effects.push(Effect::LoadChanged(load));
-            if turn.level >= Level::FLOW_CONTROL {
-                self.next_heartbeat = turn.now;
-            }
+            self.next_heartbeat = turn.now;
         }
     }
 
     /// Compares the logs of all shards with their disk budget. A significant rise triggers a
     /// heartbeat in this tick.
     pub fn measure_logs(&mut self, logs: RetainedLogs, turn: &mut Turn<'_, R>) {
-        if turn.flow.log_space.measure(logs) && turn.level >= Level::FAILURE_ISOLATION {
+        if turn.flow.log_space.measure(logs) {
             self.next_heartbeat = turn.now;
         }
     }
@@ -110,7 +106,6 @@ impl<R> Control<R> {
     pub fn send_heartbeats(&mut self, led: LedPartitions, turn: &mut Turn<'_, R>) {
         let Some(view) = self.host.view.clone() else { return };
         self.next_heartbeat = turn.now + heartbeat_interval(&view, turn);
-        let sends_level2_fields = view.level >= Level::DISK_REPORTS || turn.faults.level_ignored();
         self.announced = view.revision;
         self.is_partition_leader = led.count > 0;
 
@@ -127,20 +122,14 @@ impl<R> Control<R> {
             epoch: view.epoch(),
             led,
             misrouted_per_mille: self.misrouted_per_mille,
-            free_space: if sends_level2_fields {
-                self.host.peers.free_space.local
-            } else {
-                FreeSpace::Enough
-            },
+            free_space: self.host.peers.free_space.local,
             clock: ClockSample::default(),
-            load: if view.level >= Level::FLOW_CONTROL { load } else { Load::default() },
-            is_voteless: view.level >= Level::RECOVERY_HISTORY
-                && self.group0().is_some_and(|it| !it.summary().surviving_replica().can_vote()),
-            shards: if view.level >= Level::SHARDS { self.host.shards() } else { Shards::ONE },
-            log_pressure: match view.level >= Level::FAILURE_ISOLATION {
-                true => turn.flow.log_space.local(),
-                false => LogPressure::default(),
-            },
+            load,
+            is_voteless: self
+                .group0()
+                .is_some_and(|it| !it.summary().surviving_replica().can_vote()),
+            shards: self.host.shards(),
+            log_pressure: turn.flow.log_space.local(),
             health: HealthReport::default(),
         };
 
@@ -148,13 +137,9 @@ impl<R> Control<R> {
         self.monitor.note_own_heartbeat(disk_ok, turn.now);
 
         for &to in view.nodes.keys().filter(|&&node| node != self.host.node) {
-            let clock = match sends_level2_fields {
-                true => turn.clocks.sample_for(to, turn.now),
-                false => ClockSample::default(),
-            };
+            let clock = turn.clocks.sample_for(to, turn.now);
             let sickness = self.host.peers.health.own;
-            let report = self.monitor.report(to, sickness, self.host.is_handing_over, turn.now);
-            let health = report.restricted_to(view.level);
+            let health = self.monitor.report(to, sickness, self.host.is_handing_over, turn.now);
             let message = PeerMessage::Heartbeat(NodeHeartbeat { clock, health, ..heartbeat });
             turn.effects.push(Effect::Send { to, message });
         }
@@ -191,8 +176,5 @@ pub(super) fn heartbeat_stretch<R>(view: &ClusterState, turn: &Turn<'_, R>) -> D
 }
 
 fn heartbeat_interval<R>(view: &ClusterState, turn: &Turn<'_, R>) -> Duration {
-    match view.level >= Level::SLEEPING_PARTITIONS {
-        true => turn.settings.node_heartbeat_for(view.nodes.len()),
-        false => turn.settings.node_heartbeat,
-    }
+    turn.settings.node_heartbeat_for(view.nodes.len())
 }

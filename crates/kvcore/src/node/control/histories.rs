@@ -14,7 +14,6 @@ use crate::event::Effect;
 use crate::group::Turn;
 use crate::identity::{Fence, Incarnation};
 use crate::ids::ReplicaId;
-use crate::level::Level;
 use crate::shard_message::Change;
 use crate::time::Time;
 
@@ -81,13 +80,8 @@ impl<R> Control<R> {
 
         let left_out = added().find_map(|recovery| {
             let left_out = self.left_out_by(recovery, next, surviving_replicas).into_iter();
-            let (partitions, mut replicas): (Vec<_>, Vec<_>) =
+            let (partitions, replicas): (Vec<_>, Vec<_>) =
                 left_out.filter(|it| !discarded.contains(it)).unzip();
-            // The fence is persisted and sent to peers, so it must be readable at the current
-            // level.
-            if current.level < Level::ACCEPTED_LOSSES {
-                replicas.clear();
-            }
             (!partitions.is_empty()).then(|| Fence::LeftOut {
                 recovery: recovery.info(),
                 partitions,
@@ -189,11 +183,7 @@ impl<R> Control<R> {
         let Some(replica) = self.group0() else { return };
         let is_idle = replica.raft.is_established_leader()
             && replica.raft.log().progress.applied.index == replica.raft.log().last();
-        let Some(state) = replica
-            .machine
-            .cluster_state()
-            .filter(|it| is_idle && it.level >= Level::RECOVERY_HISTORY)
-        else {
+        let Some(state) = replica.machine.cluster_state().filter(|_| is_idle) else {
             return;
         };
 

@@ -21,7 +21,6 @@ use crate::decisions::eviction::is_repair_held;
 use crate::faults::Hold;
 use crate::group::Turn;
 use crate::ids::{GroupId, Revision, Term};
-use crate::level::Level;
 use crate::message::{FreeSpace, GroupReport, LedPartitions};
 use crate::node::host::Host;
 use crate::time::Time;
@@ -147,8 +146,7 @@ impl<R> Evaluation<'_, R> {
             moves.extend(stuck_moves(state, plan, &stuck, reports));
             if self.is_publishable(state, plan, &unavailable.down, turn) {
                 let base_epoch = plan.base_epoch;
-                let mut full = unavailable.full.clone();
-                full.retain(|_| state.level >= Level::VOTERS_WITH_SPACE);
+                let full = unavailable.full.clone();
                 commands.push(ClusterCommand::Publish { plan: plan.id, base_epoch, at_ms, full });
             }
         }
@@ -167,9 +165,7 @@ impl<R> Evaluation<'_, R> {
 
     fn unavailable(&self, state: &ClusterState) -> Unavailable {
         let is_full = |node: &NodeId| {
-            state.level >= Level::RESTRICTED_PLANS
-                && !state.is_down(*node)
-                && self.host.peers.free_space.of(*node) == FreeSpace::Full
+            !state.is_down(*node) && self.host.peers.free_space.of(*node) == FreeSpace::Full
         };
         let full = state.nodes.keys().copied().filter(is_full).collect();
 

@@ -11,7 +11,6 @@ use crate::cluster::{
 use crate::event::{Alarm, Effect};
 use crate::group::Turn;
 use crate::ids::Revision;
-use crate::level::Level;
 use crate::message::PeerMessage;
 use crate::shard_message::{Change, ControlMessage};
 
@@ -182,7 +181,7 @@ impl<R> Control<R> {
             return;
         };
         let changes = turn.view_changes.between(known, view.revision);
-        let message = match changes.filter(|_| view.level >= Level::VIEW_DELTAS) {
+        let message = match changes {
             Some(changes) => {
                 PeerMessage::ViewChanges { changes, checksum: self.view_record.checksum(&view) }
             }

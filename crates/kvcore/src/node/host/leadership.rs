@@ -3,11 +3,9 @@
 use placement::NodeId;
 
 use super::Host;
-use crate::flow::Pressure;
 use crate::group::{Replica, Turn, successor};
 use crate::health::Fitness;
 use crate::ids::{GroupId, ReplicaId};
-use crate::level::Level;
 use crate::message::FreeSpace;
 use crate::time::Time;
 
@@ -23,9 +21,7 @@ impl<R> Host<R> {
     /// - Any leadership that belongs to a fit primary on another node.
     pub fn tick_leaderships(&mut self, turn: &mut Turn<'_, R>) {
         let transfer_all = self.is_handing_over || turn.is_disk_stalled;
-        // Below this level, peers do not report their load, so they may be no better.
-        let is_behind = turn.flow.should_hand_over(turn.now)
-            && (turn.level >= Level::FLOW_CONTROL || turn.flow.store == Pressure::STALLED);
+        let is_behind = turn.flow.should_hand_over(turn.now);
         let own = self.fitness(self.node, is_behind);
         let avoids_leading = own.sheds_leaderships() || self.is_leaving(self.node);
 
@@ -126,8 +122,7 @@ impl<R> Host<R> {
 
     fn fitness(&self, node: NodeId, is_behind: bool) -> Fitness {
         let Some(view) = &self.view else { return Fitness::Fit };
-        let lacks_space = view.level >= Level::DISK_REPORTS
-            && self.peers.free_space.of(node) != FreeSpace::Enough;
+        let lacks_space = self.peers.free_space.of(node) != FreeSpace::Enough;
         if is_behind || lacks_space || view.maintenance.contains(&node) {
             return Fitness::LastResort;
         }
@@ -141,8 +136,7 @@ impl<R> Host<R> {
     /// Leaders send the snapshots, and the operator may know of a fault that no measurement shows.
     fn is_leaving(&self, node: NodeId) -> bool {
         self.view.as_ref().is_some_and(|view| {
-            view.level >= Level::NODE_HEALTH
-                && view.plans.iter().any(|it| it.is_moving() && it.topology.get(node).is_none())
+            view.plans.iter().any(|it| it.is_moving() && it.topology.get(node).is_none())
                 && view.ring.topology().get(node).is_some()
         })
     }

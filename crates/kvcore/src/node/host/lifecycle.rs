@@ -146,7 +146,7 @@ impl<R> Host<R> {
         let Some(partition) = replica.raft.group.partition() else { return true };
         self.recoveries().any(|recovery| match recovery.origin {
             Some(_) => self.decisions.may_discard(recovery, partition, replica.raft.id),
-            // Below feature level 8, logs cannot be compared.
+            // The recovery was recorded before logs could be compared.
             None => recovery.supersedes(partition, replica.raft.id),
         })
     }

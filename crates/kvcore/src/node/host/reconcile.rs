@@ -22,7 +22,6 @@ use crate::event::Effect;
 use crate::faults::Hold;
 use crate::group::{ConfigurationChange, RANK_MAX, Replica, ReplicaInit, Turn};
 use crate::ids::{GroupId, LogIndex, ReplicaId};
-use crate::level::Level;
 use crate::message::{GroupReport, PeerMessage};
 use crate::settings::Settings;
 
@@ -395,9 +394,7 @@ impl<R> Host<R> {
                 self.replica_destroyed(group, replica);
             }
         } else {
-            if let Some(leader) =
-                self.replicas.get(group).filter(|_| turn.level >= Level::LOG_COMPARISON)
-            {
+            if let Some(leader) = self.replicas.get(group) {
                 leader.log_summary_requested(node, replica, turn);
             }
             let message = PeerMessage::Destroy { group, replica, index };

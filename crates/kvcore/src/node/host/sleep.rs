@@ -27,7 +27,6 @@ use crate::codec;
 use crate::event::Effect;
 use crate::group::{LIVENESS_WINDOW, LastContact, Replica, Turn};
 use crate::ids::GroupId;
-use crate::level::Level;
 use crate::message::{GroupHeartbeat, PeerMessage, ShardPair, SleepHeartbeat, SleepResponse};
 use crate::read_gate::SharedFreshness;
 use crate::shards::ShardId;
@@ -261,9 +260,6 @@ impl<R> Host<R> {
     /// before the awake replicas are ticked.
     pub fn tick_sleep(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
         let own_shard = self.shard();
-        if turn.level < if own_shard == 0 { Level::SLEEPING_PARTITIONS } else { Level::SHARDS } {
-            return;
-        }
         let ticks = usize::from(ticks > 0 && !self.is_evicted(self.node));
         self.wake_due(ticks, turn);
         if !turn.is_heartbeat_tick() || ticks == 0 {

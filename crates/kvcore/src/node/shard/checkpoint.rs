@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use crate::clocks::TimelineId;
 use crate::group::Turn;
-use crate::level::Level;
 use crate::message::FreeSpace;
 use crate::node::host::Host;
 use crate::storage::WriteOp;
@@ -27,7 +26,7 @@ pub(super) struct TimeCheckpoints {
 impl TimeCheckpoints {
     /// All shards write the same key. A node without free space writes nothing.
     pub fn tick<R>(&mut self, host: &Host<R>, turn: &mut Turn<'_, R>) {
-        if turn.level < Level::TIMELINES || host.peers.free_space.local != FreeSpace::Enough {
+        if host.peers.free_space.local != FreeSpace::Enough {
             return;
         }
         let Some(checkpoint) = turn.clocks.checkpoint(turn.now) else { return };

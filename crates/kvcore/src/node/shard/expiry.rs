@@ -4,7 +4,6 @@
 use super::load::ClientLoad;
 use crate::group::Turn;
 use crate::ids::GroupId;
-use crate::level::Level;
 use crate::node::host::Host;
 
 /// The number of partitions searched per tick. Expired keys are already invisible to readers, so
@@ -31,10 +30,6 @@ impl ExpiryRound {
     /// Starts a search for expired rows in the next few partitions that this shard leads, and in
     /// those whose writes have earned one.
     pub fn tick<R>(&mut self, host: &mut Host<R>, load: &ClientLoad, turn: &mut Turn<'_, R>) {
-        if turn.level < Level::TTL_AND_BATCHES {
-            return;
-        }
-
         let all = host.replicas.awake_after(self.last);
         let searches = host.shards().share(SEARCHES_PER_TICK);
         let is_idle = !load.is_busy(turn.now);

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use crate::group::Turn;
 use crate::ids::GroupId;
-use crate::level::Level;
 use crate::node::gauges::Gauges;
 use crate::node::host::Host;
 use crate::shards::Shards;
@@ -39,7 +38,7 @@ impl Scrubber {
         now_ms: u64,
         turn: &mut Turn<'_, R>,
     ) {
-        let Some(view) = host.view.clone().filter(|view| view.level >= Level::SCRUBS) else {
+        let Some(view) = host.view.clone() else {
             return;
         };
 

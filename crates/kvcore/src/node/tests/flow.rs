@@ -7,14 +7,13 @@ use super::harness::Trio;
 use super::{PARTITION, group, write};
 use crate::event::{Event, Reply};
 use crate::flow::{Limit, Pressure};
-use crate::level::Level;
 use crate::rejection::Rejection;
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a cluster that is led by its primary, the leader, and the two followers.
-fn stable_cluster(level: Level) -> (Trio, usize, [usize; 2]) {
-    let mut trio = Trio::bootstrap_at(level, 0);
+fn stable_cluster() -> (Trio, usize, [usize; 2]) {
+    let mut trio = Trio::bootstrap(0);
     trio.run_for(5 * SECOND);
     let leader = trio.leader(group()).expect("there was time for an election");
     (trio, leader, [(leader + 1) % 3, (leader + 2) % 3])
@@ -31,7 +30,7 @@ fn is_written(trio: &mut Trio, node: usize, key: &str) -> bool {
 
 #[test]
 fn an_overloaded_follower_is_sent_nothing_and_catches_up_later() {
-    let (mut trio, leader, [slow, _]) = stable_cluster(Level::NEWEST);
+    let (mut trio, leader, [slow, _]) = stable_cluster();
     set_pressure(&mut trio, slow, 1200);
     assert!(is_written(&mut trio, leader, "first"));
     trio.run_for(SECOND);
@@ -48,7 +47,7 @@ fn an_overloaded_follower_is_sent_nothing_and_catches_up_later() {
 
 #[test]
 fn without_a_majority_that_keeps_up_writes_are_rejected_by_the_limit_and_the_leader_stays() {
-    let (mut trio, leader, followers) = stable_cluster(Level::NEWEST);
+    let (mut trio, leader, followers) = stable_cluster();
     let term = |trio: &Trio| trio.summary(leader, group()).map(|it| it.term);
     let before = term(&trio);
     followers.into_iter().for_each(|node| set_pressure(&mut trio, node, 1000));
@@ -64,7 +63,7 @@ fn without_a_majority_that_keeps_up_writes_are_rejected_by_the_limit_and_the_lea
 
 #[test]
 fn under_pressure_writes_are_delayed_before_any_is_rejected() {
-    let (mut trio, leader, followers) = stable_cluster(Level::NEWEST);
+    let (mut trio, leader, followers) = stable_cluster();
     followers.into_iter().for_each(|node| set_pressure(&mut trio, node, 900));
     let (began, value) = (trio.now, "x".repeat(1 << 20));
     for _ in 0..9 {
@@ -77,7 +76,7 @@ fn under_pressure_writes_are_delayed_before_any_is_rejected() {
 #[test]
 fn an_overloaded_leader_hands_over_and_leads_again_when_it_has_recovered() {
     for pressure in [Pressure { per_mille: 1200, limit: Limit::Memtables }, Pressure::STALLED] {
-        let (mut trio, leader, _) = stable_cluster(Level::NEWEST);
+        let (mut trio, leader, _) = stable_cluster();
         trio.inject(leader, Event::StorePressure(pressure));
         let next =
             trio.run_until("another", |trio| trio.leader(group()).filter(|it| *it != leader));
@@ -91,7 +90,7 @@ fn an_overloaded_leader_hands_over_and_leads_again_when_it_has_recovered() {
 
 #[test]
 fn a_leader_whose_pressure_rises_fast_hands_over_before_it_rejects_a_write() {
-    let (mut trio, leader, _) = stable_cluster(Level::NEWEST);
+    let (mut trio, leader, _) = stable_cluster();
     set_pressure(&mut trio, leader, 1500);
     let next = trio.leader(group()).expect("a transfer takes a few messages");
     assert!(next != leader && is_written(&mut trio, next, "k"));

@@ -49,8 +49,8 @@ fn more_log_is_kept_for_a_node_in_maintenance() {
 
 /// Writes 4 MiB while one node is down, and returns the largest log size on the other two. `small`
 /// selects the node that has a log budget of 1 MiB.
-fn log_after_an_outage(level: Level, small: impl Fn(usize, usize) -> Option<usize>) -> usize {
-    let mut trio = Trio::bootstrap_at(level, 0);
+fn log_after_an_outage(small: impl Fn(usize, usize) -> Option<usize>) -> usize {
+    let mut trio = Trio::bootstrap(0);
     trio.run_for(Duration::from_secs(5));
     let leader = trio.leader(group()).expect("there was time for an election");
     let (follower, away) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -68,14 +68,14 @@ fn log_after_an_outage(level: Level, small: impl Fn(usize, usize) -> Option<usiz
 
 #[test]
 fn the_log_for_an_absent_replica_follows_the_smallest_disk_that_stores_it() {
-    assert!(log_after_an_outage(Level::NEWEST, |_, _| None) > 4 << 20);
-    assert!(log_after_an_outage(Level::NEWEST, |leader, _| Some(leader)) < 1 << 20);
-    assert!(log_after_an_outage(Level::NEWEST, |_, follower| Some(follower)) < 1 << 20);
+    assert!(log_after_an_outage(|_, _| None) > 4 << 20);
+    assert!(log_after_an_outage(|leader, _| Some(leader)) < 1 << 20);
+    assert!(log_after_an_outage(|_, follower| Some(follower)) < 1 << 20);
 }
 
 #[test]
 fn the_log_for_a_replica_that_responds_but_rejects_entries_follows_the_disk_too() {
-    let mut trio = Trio::bootstrap_at(Level::NEWEST, 0);
+    let mut trio = Trio::bootstrap(0);
     trio.run_for(Duration::from_secs(5));
     let leader = trio.leader(group()).expect("there was time for an election");
     let headroom = DiskHeadroom { spare_bytes: 2 << 20, reserve_bytes: 0 };
@@ -93,7 +93,7 @@ fn the_log_for_a_replica_that_responds_but_rejects_entries_follows_the_disk_too(
 
 #[test]
 fn a_follower_that_drops_a_few_appends_needs_no_snapshot_even_without_a_log_budget() {
-    let mut trio = Trio::bootstrap_at(Level::NEWEST, 0);
+    let mut trio = Trio::bootstrap(0);
     trio.run_for(Duration::from_secs(5));
     let leader = trio.leader(group()).expect("there was time for an election");
     let follower = (leader + 1) % 3;
@@ -113,12 +113,6 @@ fn a_follower_that_drops_a_few_appends_needs_no_snapshot_even_without_a_log_budg
         trio.inject(follower, Event::FreeSpace(FreeSpace::Enough));
         trio.run_for(Duration::from_secs(2));
     }
-}
-
-#[test]
-fn before_the_upgrade_is_finished_a_leader_considers_only_its_own_disk() {
-    assert!(log_after_an_outage(Level::SHARDS, |leader, _| Some(leader)) < 1 << 20);
-    assert!(log_after_an_outage(Level::SHARDS, |_, follower| Some(follower)) > 4 << 20);
 }
 
 #[test]

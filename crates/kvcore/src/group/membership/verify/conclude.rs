@@ -42,7 +42,6 @@ impl Verifier {
             own.is_compared = true;
         }
         self.late = None;
-        self.timeouts = 0;
         self.is_requested &= !pending.is_scrub();
         self.scrubbed_ms = self.scrubbed_ms.max(pending.scrub_due_ms.unwrap_or_default());
 
@@ -80,7 +79,7 @@ impl Verifier {
             || differ != compared.differ
             || (is_complete && compared.at_ms == 0)
             || (verdict.is_some() && (differ || has_copy));
-        if needs_update && turn.level >= Level::SCRUBS {
+        if needs_update {
             let command = Command::RecordComparison { differ, verdict: verdict.map(Box::new) };
             proposer.submit(raft, GroupCommand::Partition(command), None, turn);
         }

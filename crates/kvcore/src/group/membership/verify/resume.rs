@@ -12,7 +12,6 @@ use crate::event::Effect;
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId};
-use crate::level::Level;
 use crate::message::PeerMessage;
 
 impl Verifier {
@@ -23,7 +22,7 @@ impl Verifier {
         purpose: Purpose,
         turn: &Turn<'_, R>,
     ) -> Option<&OwnDigest> {
-        let own = self.own.as_ref().filter(|_| turn.level >= Level::RESUMED_COMPARISONS)?;
+        let own = self.own.as_ref()?;
         (own.purpose == purpose && !own.is_compared && own.is_valid(raft, turn)).then_some(own)
     }
 
@@ -53,7 +52,7 @@ impl Verifier {
 
     /// Asks the followers for their missing digests, or the leader whether it still wants this replica's.
     pub(super) fn send_queries<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
-        if turn.level < Level::RESUMED_COMPARISONS || turn.now < self.next_query {
+        if turn.now < self.next_query {
             return;
         }
 
