@@ -234,10 +234,9 @@ fn backups(state: &ClusterState, now_ms: u64) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use kvcore::Level;
     use kvcore::report::NodeReport;
     use placement::NodeId;
-
-    use kvcore::Level;
 
     use super::*;
     use crate::test_cluster::first_view;
