@@ -147,7 +147,7 @@ pub trait KeyService: Debug + Send + Sync + 'static {
     fn sheds(&self, key: &[u8], timeout: Duration) -> bool;
 
     /// Executes a transaction of at least one operation, on any keys. Its outcome has the form of an
-    /// atomic batch's. Needs feature level 15.
+    /// atomic batch's.
     fn execute_transaction(
         &self,
         transaction: kvcore::transaction::Transaction,
@@ -243,7 +243,7 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<KeyPage, RequestError>>;
 
-    /// Waits until the caller should try to take a lock. Needs feature level 17.
+    /// Waits until the caller should try to take a lock.
     fn wait_for_lock(
         &self,
         wait: LockWait,
@@ -272,7 +272,7 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
 
-    /// Runs a transaction on this node instead of a leader. Needs feature level 15.
+    /// Runs a transaction on this node instead of a leader.
     fn transact_here(
         &self,
         transaction: Transaction,
@@ -302,8 +302,7 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
     fn leads(&self, partition: PartitionId) -> bool;
 
     /// Reads keys atomically, and counts them against the rate limits. Returns one reply for each
-    /// key, or `None` if the values exceed a size limit. Needs feature level 14, or 15 for keys with
-    /// different tags.
+    /// key, or `None` if the values exceed a size limit.
     fn read_keys(
         &self,
         read: KeysRead,
@@ -329,7 +328,7 @@ pub trait AdminService: KeyService {
 
     fn journal(&self) -> &Journal;
 
-    /// Queries one node. Returns `None` if it does not respond in time. Needs feature level 17.
+    /// Queries one node. Returns `None` if it does not respond in time.
     fn diagnose(
         &self,
         node: NodeId,
@@ -452,7 +451,7 @@ pub trait AdminService: KeyService {
     /// Makes all partitions stop recording their changes for continuous backups.
     fn stop_recording(&self, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>>;
 
-    /// Takes a cut for a backup. Needs feature level 15.
+    /// Takes a cut for a backup.
     fn take_cut(
         &self,
         wanted: WantedCut,

@@ -321,7 +321,7 @@ pub fn transferred_bytes(plan: &Plan) -> (u64, u64) {
     })
 }
 
-/// Below feature level 14, a transfer has no size until it starts.
+/// A transfer whose plan has no size for it gets one when it starts.
 fn is_size_unknown(mv: &Move) -> bool {
     let is_early = matches!(mv.stage.step(), Some(Step::Pending | Step::Copying));
     is_early && mv.progress.bytes_total == 0

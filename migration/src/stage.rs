@@ -101,7 +101,7 @@ pub enum Obstacle {
     },
     #[error("a majority of the partition's replicas is down")]
     NoMajority,
-    /// A remaining voter accepts no entries. Requires feature level 17.
+    /// A remaining voter accepts no entries.
     #[error("the disk of the remaining voter {0} is full")]
     VoterDiskFull(NodeId),
 }

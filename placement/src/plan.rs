@@ -85,16 +85,16 @@ pub enum Change {
         /// The replacement. The state in the spec is ignored.
         new: NodeSpec,
     },
-    /// Records that a member has moved to another zone with its data. Requires feature level 9.
+    /// Records that a member has moved to another zone with its data.
     Rezone {
         /// The member.
         node: NodeId,
         /// The new zone.
         zone: Zone,
     },
-    /// Evens out the measured load. Later plans keep using its measures. Requires feature level 16.
+    /// Evens out the measured load. Later plans keep using its measures.
     Rebalance(Rebalance),
-    /// Changes the number of replicas of every partition. Requires feature level 16.
+    /// Changes the number of replicas of every partition.
     ReplicationFactor {
         /// The new number.
         factor: ReplicationFactor,

@@ -2,16 +2,16 @@
 //!
 //! For each partition, the response has one line of JSON ([`ChangesHead`]), followed by records, tombstones and a trailer
 //! in the encoding of [contents](crate::contents). A key may be repeated. A request also makes its partitions record their
-//! changes for about another day, or below feature level 17 for at least ten minutes.
+//! changes for about another day.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// Path of the changes endpoint.
 pub const CHANGES_PATH: &str = "/v1/admin/changes";
-/// Path of [`Recording`]. Since feature level 17.
+/// Path of [`Recording`].
 pub const RECORDING_PATH: &str = "/v1/admin/recording";
-/// Path for stopping the recording. Since feature level 17.
+/// Path for stopping the recording.
 pub const STOP_RECORDING_PATH: &str = "/v1/admin/recording/stop";
 /// The most partitions in one request.
 pub const PARTITIONS_MAX: usize = 256;

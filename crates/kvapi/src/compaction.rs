@@ -1,4 +1,4 @@
-//! Compactions on demand: the bodies of `/v1/admin/compaction`. Since feature level 7.
+//! Compactions on demand: the bodies of `/v1/admin/compaction`.
 
 use std::fmt;
 

@@ -85,7 +85,7 @@ pub enum ChangeRequest {
         #[schema(minimum = 1)]
         weight: u32,
     },
-    /// A member has moved to another zone. Needs feature level 9.
+    /// A member has moved to another zone.
     Rezone {
         /// The member.
         #[schema(value_type = Name)]

@@ -56,7 +56,7 @@ pub struct RecoveryRequest {
     #[serde(deserialize_with = "crate::bounded::node_set")]
     #[schema(value_type = Vec<Name>)]
     pub gone: Vec<NodeName>,
-    /// Partitions without a replica that restart with no keys. Needs feature level 8.
+    /// Partitions without a replica that restart with no keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<u32>)]
     pub restart_empty: Vec<PartitionId>,

@@ -6,7 +6,7 @@ use thiserror::Error;
 /// The limit or the wait that has ended a request. Variants are encoded by position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Error)]
 pub enum Overload {
-    /// Reported by a peer below feature level 17.
+    /// The encoding of a rejection without a cause. No node sends it.
     #[default]
     #[error("the node is overloaded")]
     Unspecified,

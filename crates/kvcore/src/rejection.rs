@@ -74,11 +74,11 @@ pub enum Rejection {
         /// The end of read-only mode, in unix milliseconds.
         until_ms: u64,
     },
-    /// Too few of the partition's nodes keep up with writes. Since feature level 7.
+    /// Too few of the partition's nodes keep up with writes.
     #[error("writes are throttled: {0}")]
     Throttled(Limit),
     /// A transaction has locked a key, or a backup holds writes, and the request has waited for as
-    /// long as it may. Since feature level 15.
+    /// long as it may.
     #[error("a key is locked")]
     Locked {
         /// Whether the lock has outlived its TTL. Its holder has probably failed, so back off

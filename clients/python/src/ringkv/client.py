@@ -320,7 +320,7 @@ class Client:
 
         Raises:
             ConditionFailedError: If a condition is not met. Nothing was written.
-            RefusedError: If another operation fails, or below feature level 15. Nothing was written.
+            RefusedError: If another operation fails. Nothing was written.
             BatchError: If the transaction is committed, but the value of a `Get` is not available.
         """
         timeout = self._timeout if timeout is None else timeout
@@ -380,7 +380,7 @@ class Client:
             prefix: Only keys with this prefix.
             after: Only keys greater than this key, in either direction.
             before: Only keys less than this key, in either direction.
-            reverse: List in descending order. `reverse` and `before` raise `RefusedError` below feature level 14.
+            reverse: List in descending order.
             limit: The maximum number of keys in total. No more keys are fetched.
             by_partition: List one partition after another instead. This is much cheaper with many partitions.
                 `after` then resumes an earlier forward scan from its last key, and `reverse` excludes `before`.

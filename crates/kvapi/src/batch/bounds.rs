@@ -1,7 +1,6 @@
 //! The bounds of an increment.
 
-/// The inclusive range that the result of an increment must be in. Needs feature level 18, unless it is
-/// the default, which allows any result.
+/// The inclusive range that the result of an increment must be in. The default allows any result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Bounds {

@@ -15,9 +15,7 @@ use crate::scan::{SCAN_PATH, ScanOrder};
 /// let newest_ten = kvapi::Scan::prefix("{ada}/order/").reverse(true).limit(10);
 /// ```
 ///
-/// The bounds mean the same in both directions: `after` < key < `before`. [`Scan::before`] and
-/// [`Scan::reverse`] need feature level 14. Below that level, the scan fails with
-/// [`ProblemCode::NotImplemented`](crate::ProblemCode::NotImplemented).
+/// The bounds mean the same in both directions: `after` < key < `before`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct Scan {
@@ -95,7 +93,7 @@ impl Scan {
 
     /// Returns the old values of keys whose transactions cannot be decided, instead of failing with
     /// [`ProblemCode::Overloaded`](crate::ProblemCode::Overloaded). The scan can then miss committed
-    /// writes to those keys. Needs feature level 15.
+    /// writes to those keys.
     pub fn ignore_stuck_locks(mut self, ignore: bool) -> Self {
         self.ignore_stuck_locks = ignore;
         self

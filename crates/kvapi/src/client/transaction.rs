@@ -57,7 +57,6 @@ struct Put {
 
 impl Client {
     /// Runs `function` as a strictly serializable transaction over any keys, and returns its result.
-    /// Needs feature level 15.
     ///
     /// The writes take effect together, and only if no key that `function` has read has changed.
     /// Otherwise the client backs off and calls `function` again, so it should have no side effects.

@@ -238,8 +238,8 @@ impl Client {
         true
     }
 
-    /// Executes up to 1000 operations on any keys, in order. Either all take effect or none. Needs
-    /// feature level 15. To write what you compute from reads, use [`Client::transact`].
+    /// Executes up to 1000 operations on any keys, in order. Either all take effect or none.
+    /// To write what you compute from reads, use [`Client::transact`].
     ///
     /// `Ok` means that the transaction is committed. After a retry or a failover, the result of a
     /// write can lack its [version](OpResult::version), and the result of a `get` can have a later

@@ -14,7 +14,7 @@ pub const PLAN_START_PATH: &str = "/v1/admin/plan/start";
 pub const FORGET_NODE_PATH: &str = "/v1/admin/node/forget";
 
 /// The body of `POST /v1/admin/plan/start`, which starts a plan in one step. Other staged changes stay
-/// staged. Needs feature level 18.
+/// staged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
