@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use kvcore::partition::{Action, Condition, Limits, Record, Write, WriteResult};
-use placement::{key_tag, share_tag};
+use placement::key_tag;
 use serde::{Deserialize, Serialize};
 
+use crate::multi::CrossTag;
 use crate::operation::{Lookup, Operation, OperationKind};
 use crate::reply::Reply;
 
@@ -63,25 +64,20 @@ impl Part {
     }
 }
 
-/// Splits the operations of a command into one part per tag. If a tag has more keys than an atomic
-/// batch allows, each of its keys is a separate part.
-#[must_use]
-pub fn split(operations: &[Operation]) -> Vec<Part> {
-    split_by(operations, Limits::BATCH_MAX, |key| key_tag(key).unwrap_or(key))
-}
-
-/// Puts the keys of a command into one part, which needs a transaction. Returns `None` if they share
-/// a tag, or if they exceed a transaction's limit.
-#[must_use]
-pub fn across_tags(operations: &[Operation]) -> Option<Vec<Part>> {
-    if operations.windows(2).all(|pair| share_tag(&pair[0].key, &pair[1].key)) {
-        return None;
-    }
-    let parts = split_by(operations, Limits::BATCH_MAX, |_| &[]);
-    parts.iter().any(|part| !matches!(part.request, PartRequest::One(_))).then_some(parts)
-}
-
-fn split_by(operations: &[Operation], keys_max: usize, group_of: fn(&[u8]) -> &[u8]) -> Vec<Part> {
+/// Splits the operations of a command into atomic parts of at most `keys_max` distinct keys: one part
+/// by default, or else one for each tag.
+///
+/// # Errors
+/// A part would have more keys. Only [`CrossTag::Split`] divides such a part.
+pub fn split(
+    operations: &[Operation],
+    cross_tag: CrossTag,
+    keys_max: usize,
+) -> Result<Vec<Part>, Reply> {
+    let group_of: fn(&[u8]) -> &[u8] = match cross_tag {
+        CrossTag::Atomic => |_| &[],
+        CrossTag::Reject | CrossTag::Split => |key| key_tag(key).unwrap_or(key),
+    };
     let one = |positions: Vec<usize>| Part {
         request: PartRequest::One(operations[positions[0]].clone()),
         positions: vec![positions],
@@ -102,14 +98,31 @@ fn split_by(operations: &[Operation], keys_max: usize, group_of: fn(&[u8]) -> &[
         let distinct = group.chunk_by(|left, right| left.1 == right.1);
         let positions: Vec<Vec<usize>> =
             distinct.map(|same| same.iter().take(repeats_max).map(|it| it.2).collect()).collect();
-        if (2..=keys_max).contains(&positions.len()) {
-            let keys = positions.iter().map(|positions| operations[positions[0]].key.clone());
-            parts.push(Part { request: kind.request(keys), positions });
-        } else {
-            parts.extend(positions.into_iter().map(one));
+
+        let part_keys_max = match cross_tag {
+            _ if positions.len() <= keys_max => keys_max,
+            CrossTag::Split => Limits::BATCH_MAX.min(keys_max),
+            CrossTag::Atomic | CrossTag::Reject => return Err(too_many_keys(keys_max)),
+        };
+        let mut rest = positions.into_iter().peekable();
+        while rest.peek().is_some() {
+            let positions: Vec<_> = rest.by_ref().take(part_keys_max).collect();
+            if positions.len() == 1 {
+                parts.extend(positions.into_iter().map(one));
+            } else {
+                let keys = positions.iter().map(|positions| operations[positions[0]].key.clone());
+                parts.push(Part { request: kind.request(keys), positions });
+            }
         }
     }
-    parts
+    Ok(parts)
+}
+
+fn too_many_keys(keys_max: usize) -> Reply {
+    Reply::error(format_args!(
+        "an atomic command can have at most {keys_max} keys: send several commands, or start the \
+         node with --redis-cross-tag split"
+    ))
 }
 
 /// Returns the reply for one key of a [`PartRequest::Delete`].
@@ -158,7 +171,8 @@ mod tests {
     fn positions(kind: &OperationKind, keys: &str) -> Vec<Vec<Vec<usize>>> {
         let operation = |key: &str| Operation { key: key.to_owned().into(), kind: kind.clone() };
         let operations: Vec<_> = keys.split(' ').map(operation).collect();
-        split(&operations).into_iter().map(|part| part.positions).collect()
+        let parts = split(&operations, CrossTag::Reject, Limits::BATCH_MAX).unwrap();
+        parts.into_iter().map(|part| part.positions).collect()
     }
 
     #[test]
@@ -175,26 +189,33 @@ mod tests {
         );
     }
 
-    #[test]
-    fn keys_of_several_tags_are_one_part_within_the_limit_of_a_transaction() {
-        let parts = |keys: Vec<String>| {
-            let delete = |key: String| Operation { key: key.into(), kind: OperationKind::Delete };
-            across_tags(&keys.into_iter().map(delete).collect::<Vec<_>>()).map(|parts| parts.len())
-        };
-        let keys = |count: usize| (0..count).map(|it| it.to_string()).collect::<Vec<_>>();
-        assert_eq!(parts([keys(Limits::BATCH_MAX), keys(5)].concat()), Some(1));
-        assert_eq!(parts(keys(Limits::BATCH_MAX + 1)), None);
-        assert_eq!(parts(vec!["{t}1".into(), "t".into()]), None);
+    /// Returns the number of distinct keys in each part, with a limit of three.
+    fn sizes(cross_tag: CrossTag, keys: &str) -> Result<Vec<usize>, Reply> {
+        let delete =
+            |key: &str| Operation { key: key.to_owned().into(), kind: OperationKind::Delete };
+        let operations: Vec<_> = keys.split(' ').map(delete).collect();
+        let parts = split(&operations, cross_tag, 3)?;
+        Ok(parts.iter().map(|part| part.positions.len()).collect())
     }
 
     #[test]
-    fn each_key_is_a_part_beyond_the_limits() {
-        let keys = |count| (0..count).map(|it| format!("{{t}}{it}")).collect::<Vec<_>>().join(" ");
-        let parts = |keys: &str| positions(&OperationKind::Delete, keys).len();
-        let most = keys(Limits::BATCH_MAX);
-        assert_eq!(parts(&format!("{most} {most}")), 1);
-        assert_eq!(parts(&keys(Limits::BATCH_MAX + 1)), Limits::BATCH_MAX + 1);
-        let too_long = format!("{{t}}{}", "x".repeat(Limits::KEY_BYTES_MAX));
-        assert_eq!(parts(&format!("{} {too_long}", keys(3))), 2);
+    fn a_command_is_atomic_or_rejected_by_default() {
+        assert_eq!(sizes(CrossTag::Atomic, "a b c a b c"), Ok(vec![3]));
+        assert_eq!(sizes(CrossTag::Atomic, "a b c d"), Err(too_many_keys(3)));
+        assert_eq!(sizes(CrossTag::Atomic, "{t}a {t}b {t}c {t}d"), Err(too_many_keys(3)));
+    }
+
+    #[test]
+    fn only_the_split_setting_divides_a_tag() {
+        let keys = "{t}a {t}b {t}c {t}d {t}e x";
+        assert_eq!(sizes(CrossTag::Split, keys), Ok(vec![3, 2, 1]));
+        assert_eq!(sizes(CrossTag::Reject, keys), Err(too_many_keys(3)));
+        assert_eq!(sizes(CrossTag::Reject, "a b c d"), Ok(vec![1; 4]));
+    }
+
+    #[test]
+    fn an_invalid_key_has_its_own_part() {
+        let too_long = "x".repeat(Limits::KEY_BYTES_MAX + 1);
+        assert_eq!(sizes(CrossTag::Atomic, &format!("a b {too_long}")), Ok(vec![1, 2]));
     }
 }

@@ -5,8 +5,11 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use kvapi::batch::BATCH_BYTES_MAX;
+use kvcore::Level;
+use kvcore::partition::Limits;
 use kvcore::transaction::driver::ResponseBuffer;
-use kvredis::multi_key::{Part, PartRequest, across_tags, deleted, split};
+use kvredis::multi::CrossTag;
+use kvredis::multi_key::{Part, PartRequest, deleted, split};
 use kvredis::{Combine, Event, Operation, Reply};
 use placement::share_tag;
 
@@ -36,17 +39,22 @@ impl MultiKey<'_> {
         reserved: &mut Option<Permit>,
     ) -> Result<Reply, Reply> {
         operations.iter().try_for_each(|operation| self.keys.require_operation(operation))?;
-        if self.server.is_atomic_across_tags()
-            && let Some(parts) = across_tags(&operations)
-        {
-            match self.run_parts((&operations, combine), parts, quotas, reserved).await {
-                // A transaction's limit also counts hashes and metadata, so the reply may still fit.
-                Err(error) if error == Reply::too_large() => {}
-                reply => return reply,
-            }
-        }
-        let parts = split(&operations);
+        let parts = self.split(&operations)?;
         self.run_parts((&operations, combine), parts, quotas, reserved).await
+    }
+
+    fn split(&self, operations: &[Operation]) -> Result<Vec<Part>, Reply> {
+        let views = self.keys.frontend.service().views();
+        let level = views.with(|view| view.map(|view| view.state.level)).unwrap_or_default();
+        let keys_max = Limits::atomic_keys_max(level);
+
+        match split(operations, self.server.options.cross_tag, keys_max) {
+            // Until an upgrade is finished, a command that version 0.6.0 splits must not fail.
+            Err(_) if level < Level::LARGE_ATOMIC_REQUESTS => {
+                split(operations, CrossTag::Split, keys_max)
+            }
+            parts => parts,
+        }
     }
 
     async fn run_parts(
