@@ -40,8 +40,7 @@ pub(crate) struct RaftGroup {
     /// Whether the replica's record or its progress has changed in this turn and must be written.
     pub(super) record_dirty: bool,
     pub(super) progress_dirty: bool,
-    /// The last entry time that this replica proposed as leader, with the term and the local time
-    /// of the proposal.
+    /// The last entry time that this replica proposed as leader, and the term.
     pub(super) proposed_time: Option<(EntryTime, Term)>,
     pub(super) last_entry: LastEntry,
     health: DataHealth,

@@ -106,16 +106,13 @@ impl OwnDigest {
         digest: Option<&PartitionDigest>,
         turn: &mut Turn<'_, R>,
     ) {
+        let level = if turn.faults.level_ignored() { Level::NEWEST } else { turn.level };
         let message = PeerMessage::Digest {
             group: raft.group,
             replica: raft.id,
             index: self.index,
             digest: digest.cloned().map(Box::new),
-            origin: self.origin(if turn.faults.level_ignored() {
-                Level::NEWEST
-            } else {
-                turn.level
-            }),
+            origin: self.origin(level),
         };
         turn.effects.push(Effect::Send { to, message });
     }

@@ -61,9 +61,7 @@ impl<R> Control<R> {
     }
 
     pub(super) fn publish_health(&mut self, turn: &mut Turn<'_, R>) {
-        let Some(view) = &self.host.view else {
-            return;
-        };
+        let Some(view) = &self.host.view else { return };
         let local = self.host.node;
         for node in view.maintenance.iter().filter(|node| **node != local) {
             self.monitor.peers.pardon(*node);

@@ -180,8 +180,7 @@ impl<R> Control<R> {
         let Some(view) = self.host.view.clone().filter(|view| view.revision > known) else {
             return;
         };
-        let changes = turn.view_changes.between(known, view.revision);
-        let message = match changes {
+        let message = match turn.view_changes.between(known, view.revision) {
             Some(changes) => {
                 PeerMessage::ViewChanges { changes, checksum: self.view_record.checksum(&view) }
             }

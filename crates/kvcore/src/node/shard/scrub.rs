@@ -38,9 +38,7 @@ impl Scrubber {
         now_ms: u64,
         turn: &mut Turn<'_, R>,
     ) {
-        let Some(view) = host.view.clone() else {
-            return;
-        };
+        let Some(view) = host.view.clone() else { return };
 
         let requested_ms = view.scrub_requested_ms;
         if requested_ms != self.requested_ms {
