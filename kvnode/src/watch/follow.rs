@@ -121,7 +121,7 @@ impl Shared {
             Response::NotRenewed(request, failure) => {
                 state.feeds.renewal_failed(request, failure, now);
             }
-            Response::LeadersFound(found) => state.feeds.leaders_found(&found, now),
+            Response::LeadersFound(found) => state.feeds.leaders_found(&found, now, limits),
         }
         0
     }

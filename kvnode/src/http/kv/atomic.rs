@@ -6,7 +6,6 @@ use http::HeaderValue;
 use kvapi::batch::{ATOMIC_BYTES_MAX, BatchAnswer, OpResult};
 use kvapi::headers::KV_IDEMPOTENT_REPLAY;
 use kvapi::{Problem, ProblemCode};
-use kvcore::Level;
 use kvcore::partition::{StoredResult, Write, WriteOutcome, WriteResult};
 
 use super::operations::{failure, op_result, request_problem, unexpected_outcome};
