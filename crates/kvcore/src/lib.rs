@@ -33,6 +33,7 @@ pub mod health;
 pub mod identity;
 pub mod ids;
 pub mod level;
+pub mod list;
 pub mod listing;
 pub mod lock_gate;
 pub mod log_summary;
