@@ -13,6 +13,7 @@ mod core_thread;
 pub mod frontend;
 pub mod http;
 pub mod identity;
+mod legacy;
 pub mod node;
 pub mod observability;
 mod offline;

@@ -21,15 +21,13 @@ use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
 use kvcore::listing::KeyRange;
 use kvcore::partition::transaction::CutId;
-use kvcore::partition::{Closure, Command, Record, RestoredRecord, WriteOutcome};
+use kvcore::partition::{Closure, Command, RestoredRecord, WriteOutcome};
 use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
 use kvcore::stamp::{Stamp, TimelineTime};
-use kvcore::transaction::driver::{Allowance, ResponseBuffer};
+use kvcore::transaction::driver::Allowance;
 use kvcore::{Level, Version};
 use kvredis::Reply;
-use kvredis::multi_key::KeysRead;
-use kvredis::operation::PartialRead;
 use kvredis::script::{Script, ScriptId};
 use kvredis::transaction::{Scope, Transaction, Verdict};
 use placement::{Epoch, NodeId, NodeName, PartitionId};
@@ -41,11 +39,11 @@ use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
 use crate::router::contents::{Contents, ContentsRequest, WantedChanges};
 use crate::router::cuts::{CutOutcome, WantedCut};
-use crate::router::{Consistency, KeyPage, Located, RecordsByKey, RequestOptions, Served};
+use crate::router::reads::{Items, Read};
+use crate::router::{KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
 use crate::rpc::error::RequestError;
-use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::rpc::transactions::CutRetention;
 use crate::view::ViewHandle;
@@ -155,51 +153,16 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>>;
 
-    /// Reads a key, waiting at most until the deadline.
+    /// Reads a list of keys, and counts them against the rate limits. Waits at most until the deadline.
     fn read(
         &self,
-        key: Bytes,
-        consistency: Consistency,
+        read: Read,
         options: RequestOptions,
         ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>>;
-
-    /// Performs a linearizable read that no rate limit applies to, for a mirror.
-    fn read_beyond_limits(
-        &self,
-        key: Bytes,
-        options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>> {
-        self.read(key, Consistency::Linearizable, options, ticket)
-    }
+    ) -> BoxFuture<'_, Result<Items, RequestError>>;
 
     /// Returns why the cluster rejects clients, if it does.
     fn closure(&self) -> BoxFuture<'_, Option<Closure>>;
-
-    /// Performs a linearizable read of a part of a value, and returns its Redis reply.
-    fn read_part(
-        &self,
-        key: Bytes,
-        read: PartialRead,
-        options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Reply, RequestError>> {
-        let served = self.read(key, Consistency::Linearizable, options, ticket);
-        Box::pin(async move {
-            let record = served.await?.value;
-            Ok(read.reply(record.as_ref(), self.clock_ms()))
-        })
-    }
-
-    /// Performs a linearizable read. The result has either the wanted bytes or the whole value.
-    fn read_excerpt(
-        &self,
-        key: Bytes,
-        wanted: Wanted,
-        options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<Option<Excerpt>>, RequestError>>;
 
     /// Returns whether an operation on this key may share a call with operations on other keys. A rate
     /// limit must see each operation separately.
@@ -216,17 +179,6 @@ pub trait KeyService: Debug + Send + Sync + 'static {
     /// Returns whether the last request to this key's partition has not reached a leader.
     fn is_failing(&self, _key: &[u8]) -> bool {
         false
-    }
-
-    /// Reads keys that [may be grouped](KeyService::may_group), with one request to each leader. Omits
-    /// the keys that need a [`KeyService::read`] of their own.
-    fn read_group(
-        &self,
-        _keys: Vec<Bytes>,
-        _deadline: Instant,
-        _ticket: &Ticket,
-    ) -> BoxFuture<'_, RecordsByKey> {
-        Box::pin(async { RecordsByKey::new() })
     }
 
     /// Gives the rate limits back what a read of this key has consumed.
@@ -259,7 +211,7 @@ pub trait KeyService: Debug + Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<WatchHandle, WatchError>>;
 }
 
-/// Runs the transactions, scripts and atomic reads of Redis clients.
+/// Runs the transactions and scripts of Redis clients.
 pub trait TransactionService: Debug + Send + Sync + 'static {
     /// Counts the keys of commands that are about to run as a transaction against the rate limits.
     fn admit(&self, accesses: &[(&[u8], Access)]) -> Result<(), RequestError>;
@@ -290,26 +242,8 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
 
-    /// Makes one attempt to read keys at one instant. Omits the keys for which that has failed.
-    fn read_at_one_instant(
-        &self,
-        keys: Vec<Bytes>,
-        deadline: Instant,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, RecordsByKey>;
-
     /// Returns whether this node leads a partition.
     fn leads(&self, partition: PartitionId) -> bool;
-
-    /// Reads keys atomically, and counts them against the rate limits. Returns one reply for each
-    /// key, or `None` if the values exceed a size limit.
-    fn read_keys(
-        &self,
-        read: KeysRead,
-        options: RequestOptions,
-        response: Option<Arc<dyn ResponseBuffer>>,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Option<Vec<Reply>>, RequestError>>;
 
     /// Caches a script on this node, if it compiles.
     fn load_script<'a>(&'a self, script: &'a Script) -> BoxFuture<'a, Result<(), Reply>>;

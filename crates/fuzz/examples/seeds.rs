@@ -254,7 +254,7 @@ fn write_requests() -> io::Result<()> {
         PeerRequest::ReadSnapshot {
             partition,
             request: SnapshotRequest {
-                keys: vec![KeyRequest { key: Bytes::from_static(b"key"), with_value: true }],
+                keys: vec![KeyRequest { key: Bytes::from_static(b"key"), with_value: true }].into(),
                 bytes_max: 1000,
                 ..SnapshotRequest::default()
             },

@@ -272,6 +272,8 @@ impl Level {
     ///
     /// [`Limits::ATOMIC_KEYS_MAX`]: crate::partition::Limits::ATOMIC_KEYS_MAX
     pub const LARGE_ATOMIC_REQUESTS: Self = Self(19);
+    /// A read of a list of keys names its consistency and the part of the values that it wants.
+    pub const LIST_READS: Self = Self(19);
 
     /// The level of the last release. A node sends and stores nothing older.
     pub const FLOOR: Self = Self(18);

@@ -1,7 +1,7 @@
 //! Splits multi-key commands, such as `MGET` and `DEL`, into atomic parts.
 
 use bytes::Bytes;
-use kvcore::partition::{Action, Condition, Limits, Record, Write, WriteResult};
+use kvcore::partition::{Action, Condition, Limits, Write, WriteResult};
 use placement::key_tag;
 use serde::{Deserialize, Serialize};
 
@@ -19,12 +19,10 @@ pub struct KeysRead {
 }
 
 impl KeysRead {
-    /// Returns the reply for one of the keys, given its live record.
+    /// Returns what the command wants to know about each key.
     #[must_use]
-    pub fn reply(&self, record: Option<&Record>) -> Reply {
-        let lookup = if self.with_values { Lookup::ValueIfString } else { Lookup::Exists };
-        // Neither reply depends on the time.
-        lookup.reply(record, 0)
+    pub fn lookup(&self) -> Lookup {
+        if self.with_values { Lookup::ValueIfString } else { Lookup::Exists }
     }
 
     /// Returns the approximate encoded size in bytes.

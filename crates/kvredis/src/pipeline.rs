@@ -10,7 +10,7 @@ use placement::{PartitionId, share_tag};
 
 use crate::operation::Operation;
 
-/// The limit on the mean size of a group's replies, which cannot wait for memory.
+/// The limit on the mean size of a group's replies, apart from the values that it has reserved memory for.
 pub const MEAN_REPLY_BYTES_MAX: usize = 2 << 10;
 
 /// A group of reads takes two round trips to each leader.

@@ -113,6 +113,11 @@ impl<'a> ResponseMemory<'a> {
         (self.values == 1).then(|| ResponseReservation::new(self.quota))
     }
 
+    /// Returns a reservation for values that are on their way, and will be added afterward.
+    pub fn transit(&self) -> Arc<ResponseReservation> {
+        ResponseReservation::new(self.quota)
+    }
+
     /// Returns the total size of the values read so far.
     pub fn bytes(&self) -> usize {
         self.state.lock().bytes

@@ -1,4 +1,4 @@
-//! Lets a transaction reserve its share of the response buffer before it fetches large values.
+//! Lets a read of several keys reserve its share of the response buffer before it fetches large values.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -38,5 +38,19 @@ impl ResponseBuffer for ResponseReservation {
             self.replace(Some(share));
             true
         })
+    }
+
+    fn reserve_spare(&self, bytes: usize) -> usize {
+        let mut share = self.share.lock();
+        let share = share.get_or_insert_with(|| self.quota.empty_permit());
+
+        // Three quarters of the node's buffer are left to the reads that need memory.
+        let node = self.quota.root();
+        let spare = (node.limit() / 4).saturating_sub(node.used());
+        let own = self.quota.limit().saturating_sub(self.quota.used());
+        let wanted = bytes.saturating_sub(share.bytes());
+
+        share.grow(wanted.min(spare).min(own));
+        share.bytes()
     }
 }

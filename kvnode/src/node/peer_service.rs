@@ -21,13 +21,15 @@ use tokio::time::timeout;
 use crate::control::bootstrap::Acceptor;
 use crate::control::view_refresh::EpochNotifier;
 use crate::identity::local::LocalNode;
+use crate::legacy;
+use crate::legacy::reads::Translation;
 use crate::observability::journal::{Journal, JournalPage};
 use crate::observability::traffic::Traffic;
-use crate::replica::reads::ReadResponse;
 use crate::replica::store::LocalStore;
 use crate::router::Router;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{Identity, PeerRequest, PeerResponse};
+use crate::rpc::reads::{Part, ReplicaRead, SingleKey};
 use crate::runtime::stall;
 use crate::snapshot::SnapshotSource;
 use crate::status::node_report::Reporter;
@@ -63,66 +65,26 @@ impl PeerService for PeerHandler {
                 let stamped = (command, Some(stamp));
                 self.router.store().write_for_peer(partition, stamped, deadline, responder);
             }
-            PeerRequest::Read { partition, key, consistency, confirmation } => {
-                let store = self.router.store();
-                let read =
-                    (partition, serve::begin_forwarded_read(store, partition, from, confirmation));
-                if let Some(stored) = store.read_fast(read, &key, consistency) {
-                    return responder.respond(to_response(stored, value));
-                }
-
-                let router = Arc::clone(&self.router);
-                tokio::spawn(async move {
-                    let stored = router.store().read(read, &key, consistency, deadline).await;
-                    responder.respond(to_response(stored, value));
-                });
-            }
-            PeerRequest::ReadPart { partition, key, read } => {
-                let router = Arc::clone(&self.router);
-                tokio::spawn(async move {
-                    let reply = router.store().read_part(partition, &key, &read, deadline).await;
-                    responder.respond(to_response(reply, PeerResponse::Part));
-                });
-            }
-            PeerRequest::ReadExcerpt { partition, key, wanted } => {
-                let router = Arc::clone(&self.router);
-                tokio::spawn(async move {
-                    let excerpt =
-                        router.store().read_excerpt(partition, &key, wanted, deadline).await;
-                    responder.respond(to_response(excerpt, PeerResponse::Excerpt));
-                });
-            }
+            PeerRequest::ReadSnapshots(read) => self.read(from, (read, Ok), deadline, responder),
+            PeerRequest::Read { .. }
+            | PeerRequest::ReadPart { .. }
+            | PeerRequest::ReadExcerpt { .. }
+            | PeerRequest::ReadKeys { .. }
+            | PeerRequest::ReadSnapshot { .. } => match legacy::reads::from_level_18(request) {
+                Some(read) => self.read(from, read, deadline, responder),
+                None => responder.reject(Rejection::Malformed),
+            },
             PeerRequest::WaitForLock { partition, wait } => {
                 self.respond_async(responder, async move |store| {
                     let turn = store.wait_for_lock(partition, &wait, deadline).await;
                     to_response(turn, PeerResponse::Turn)
                 });
             }
-            PeerRequest::ReadKeys { partition, read } => {
-                self.respond_async(responder, async move |store| {
-                    let replies = store.read_keys(partition, read, deadline).await;
-                    to_response(replies, PeerResponse::Replies)
-                })
-            }
             PeerRequest::Transact { partition, transaction, confirmation } => {
                 self.respond_async(responder, async move |store| {
                     let ticket = serve::begin_forwarded_read(&store, partition, from, confirmation);
                     let outcome = store.transact((partition, ticket), *transaction, deadline).await;
                     to_response(outcome, PeerResponse::Transacted)
-                });
-            }
-            PeerRequest::ReadSnapshot { partition, request } => {
-                self.respond_async(responder, async move |store| {
-                    let read = store.read_snapshot(from, partition, request, deadline).await;
-                    to_response(read, PeerResponse::Snapshot)
-                });
-            }
-            PeerRequest::ReadSnapshots(requests) => {
-                // Cloning the store would cost as much as a small read.
-                let router = Arc::clone(&self.router);
-                tokio::spawn(async move {
-                    let read = router.store().read_snapshots(from, requests, deadline).await;
-                    responder.respond(to_response(read, PeerResponse::Snapshots));
                 });
             }
             PeerRequest::ResumeWrites { reader, partitions } => {
@@ -328,6 +290,33 @@ impl PeerService for PeerHandler {
 }
 
 impl PeerHandler {
+    /// Serves a read. One whole value from memory needs no task.
+    fn read(
+        &self,
+        from: NodeId,
+        (read, translate): (ReplicaRead, Translation),
+        deadline: Instant,
+        responder: Responder,
+    ) {
+        let store = self.router.store();
+        let mut ticket = None;
+        if let Some(SingleKey { partition, key, consistency, confirmation }) = read.single_key() {
+            ticket = serve::begin_forwarded_read(store, partition, from, confirmation);
+            if read.part == Part::Value
+                && let Some(stored) = store.read_fast((partition, ticket), key, consistency)
+            {
+                return responder.respond(to_response(stored, PeerResponse::from));
+            }
+        }
+
+        // Cloning the store would cost as much as a small read.
+        let router = Arc::clone(&self.router);
+        tokio::spawn(async move {
+            let served = router.store().serve_read(from, read, ticket, deadline).await;
+            responder.respond(served.and_then(translate).unwrap_or_else(PeerResponse::Rejected));
+        });
+    }
+
     /// Executes a request that may have to wait in its own task, and responds with the result.
     fn respond_async<F>(&self, responder: Responder, execute: impl FnOnce(LocalStore) -> F)
     where
@@ -383,11 +372,6 @@ fn to_response<T>(
     to_wire: impl FnOnce(T) -> PeerResponse,
 ) -> PeerResponse {
     result.map_or_else(PeerResponse::Rejected, to_wire)
-}
-
-fn value(stored: ReadResponse) -> PeerResponse {
-    let ReadResponse { record, staleness_ms } = stored;
-    PeerResponse::Value { record, staleness_ms }
 }
 
 /// Maps the error of a registration to the rejection that is sent to the registering node.

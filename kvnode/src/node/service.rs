@@ -18,15 +18,13 @@ use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
 use kvcore::listing::KeyRange;
 use kvcore::partition::transaction::CutId;
-use kvcore::partition::{Closure, Command, Record, RestoredRecord, WriteOutcome};
+use kvcore::partition::{Closure, Command, RestoredRecord, WriteOutcome};
 use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
 use kvcore::stamp::{Stamp, TimelineTime};
 use kvcore::transaction::Transaction;
 use kvcore::transaction::driver::Allowance;
 use kvcore::{Level, Version};
-use kvredis::Reply;
-use kvredis::operation::PartialRead;
 use placement::{NodeId, NodeName, PartitionId};
 
 use super::Node;
@@ -39,11 +37,11 @@ use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
 use crate::router::contents::{Contents, ContentsRequest, CutChoice, WantedChanges};
 use crate::router::cuts::{CutOutcome, WantedCut};
-use crate::router::{Consistency, KeyPage, Located, RecordsByKey, RequestOptions, Served};
+use crate::router::reads::{Items, Read};
+use crate::router::{KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
 use crate::rpc::error::RequestError;
-use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::rpc::transactions::CutRetention;
 use crate::service::{AdminService, KeyService, SeedErrors, TransferError};
@@ -158,58 +156,21 @@ impl KeyService for NodeService {
 
     fn read(
         &self,
-        key: Bytes,
-        consistency: Consistency,
+        read: Read,
         options: RequestOptions,
         ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>> {
+    ) -> BoxFuture<'_, Result<Items, RequestError>> {
         let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
-            self.node.limiter().admit([(&key[..], Access::Read)].into_iter())?;
-            router.read(key, consistency, options).await
+            if read.is_limited {
+                self.node.limiter().admit(read.keys.iter().map(|key| (&key[..], Access::Read)))?;
+            }
+            router.read_list(read, options).await
         })
-    }
-
-    fn read_beyond_limits(
-        &self,
-        key: Bytes,
-        options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>> {
-        let router = self.node.router().with_ticket(ticket);
-        Box::pin(async move { router.read(key, Consistency::Linearizable, options).await })
     }
 
     fn closure(&self) -> BoxFuture<'_, Option<Closure>> {
         Box::pin(self.node.router.closure())
-    }
-
-    fn read_part(
-        &self,
-        key: Bytes,
-        read: PartialRead,
-        options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Reply, RequestError>> {
-        let router = self.node.router().with_ticket(ticket);
-        Box::pin(async move {
-            self.node.limiter().admit([(&key[..], Access::Read)].into_iter())?;
-            router.read_part(key, read, options).await
-        })
-    }
-
-    fn read_excerpt(
-        &self,
-        key: Bytes,
-        wanted: Wanted,
-        options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<Option<Excerpt>>, RequestError>> {
-        let router = self.node.router().with_ticket(ticket);
-        Box::pin(async move {
-            self.node.limiter().admit([(&key[..], Access::Read)].into_iter())?;
-            router.read_excerpt(key, wanted, options).await
-        })
     }
 
     fn may_group(&self, key: &[u8]) -> bool {
@@ -222,16 +183,6 @@ impl KeyService for NodeService {
 
     fn is_failing(&self, key: &[u8]) -> bool {
         self.node.router().is_failing(key)
-    }
-
-    fn read_group(
-        &self,
-        keys: Vec<Bytes>,
-        deadline: Instant,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, RecordsByKey> {
-        let router = self.node.router().with_ticket(ticket);
-        Box::pin(async move { router.read_group(keys, deadline).await })
     }
 
     fn refund_read(&self, key: &[u8]) {

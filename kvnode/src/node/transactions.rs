@@ -1,13 +1,9 @@
 //! Implements `TransactionService`, which runs transactions and scripts, for a node.
 
-use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use kvcore::transaction::driver::ResponseBuffer;
 use kvredis::Reply;
-use kvredis::multi_key::KeysRead;
 use kvredis::script::{Script, ScriptId};
 use kvredis::transaction::{Scope, Transaction, Verdict};
 use placement::PartitionId;
@@ -15,7 +11,7 @@ use placement::PartitionId;
 use super::Node;
 use crate::admission::Ticket;
 use crate::rate_limits::Access;
-use crate::router::{RecordsByKey, RequestOptions};
+use crate::router::RequestOptions;
 use crate::rpc::error::RequestError;
 use crate::service::TransactionService;
 
@@ -55,32 +51,8 @@ impl TransactionService for Node {
         Box::pin(async move { router.transact_once(transaction, deadline).await })
     }
 
-    fn read_at_one_instant(
-        &self,
-        keys: Vec<Bytes>,
-        deadline: Instant,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, RecordsByKey> {
-        let router = self.router().with_ticket(ticket);
-        Box::pin(async move { router.read_at_one_instant(keys, deadline).await })
-    }
-
     fn leads(&self, partition: PartitionId) -> bool {
         self.router().leads_locally(partition)
-    }
-
-    fn read_keys(
-        &self,
-        read: KeysRead,
-        options: RequestOptions,
-        response: Option<Arc<dyn ResponseBuffer>>,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Option<Vec<Reply>>, RequestError>> {
-        let router = self.router().with_ticket(ticket);
-        Box::pin(async move {
-            self.limiter().admit(read.keys.iter().map(|key| (&key[..], Access::Read)))?;
-            router.read_keys(read, options, response).await
-        })
     }
 
     fn load_script<'a>(&'a self, script: &'a Script) -> BoxFuture<'a, Result<(), Reply>> {

@@ -1,5 +1,6 @@
 //! Executes a [group](kvredis::pipeline) of pipelined commands.
 
+use kvredis::operation::PartialRead;
 use kvredis::pipeline::{GroupKind, MEAN_REPLY_BYTES_MAX};
 use kvredis::transaction::{Transaction, Verdict};
 use kvredis::{Effect, Event, Reply};
@@ -8,6 +9,9 @@ use super::errors::{request_error_reply, unexpected_result};
 use super::keys::Keys;
 use super::pipeline::PipelinedCommand;
 use super::transactions::Transactions;
+use crate::frontend::quotas::Quotas;
+use crate::frontend::response_reservation::ResponseReservation;
+use crate::router::reads::{Omit, Read, ReadConsistency};
 use crate::rpc::error::Outcome;
 
 impl Transactions<'_> {
@@ -16,6 +20,7 @@ impl Transactions<'_> {
         self,
         kind: GroupKind,
         commands: Vec<PipelinedCommand>,
+        quotas: &Quotas,
     ) -> Vec<Reply> {
         let keys = self.keys();
 
@@ -25,38 +30,11 @@ impl Transactions<'_> {
         }
 
         match kind {
-            GroupKind::Reads => self.read_group(&keys, commands).await,
+            GroupKind::Reads => read_group(&keys, commands, quotas).await,
             GroupKind::OneTag | GroupKind::Transaction => {
                 self.write_group(&keys, kind, commands).await
             }
         }
-    }
-
-    async fn read_group(self, keys: &Keys<'_>, commands: Vec<PipelinedCommand>) -> Vec<Reply> {
-        let wanted = commands.iter().map(|(operation, _)| operation.key.clone()).collect();
-        let records = self
-            .server
-            .transactions
-            .read_at_one_instant(wanted, keys.options.deadline, self.ticket)
-            .await;
-
-        let context = keys.context();
-        let mut replies = Vec::with_capacity(commands.len());
-        let bytes_max = commands.len() * MEAN_REPLY_BYTES_MAX;
-        let mut bytes = 0;
-        for (operation, _) in commands {
-            let Some(record) = records.get(&operation.key) else { break };
-            let Effect::Reply(reply) = operation.next(Event::Read(record.clone()), &context) else {
-                break;
-            };
-
-            bytes += reply.value_bytes();
-            if bytes > bytes_max {
-                break;
-            }
-            replies.push(reply);
-        }
-        replies
     }
 
     async fn write_group(
@@ -94,4 +72,40 @@ impl Transactions<'_> {
             Err(error) => vec![request_error_reply(keys.frontend, error); count],
         }
     }
+}
+
+/// Reads the commands' keys at one instant. Returns the replies up to the first key that was omitted.
+async fn read_group(
+    keys: &Keys<'_>,
+    commands: Vec<PipelinedCommand>,
+    quotas: &Quotas,
+) -> Vec<Reply> {
+    let needs_whole_values =
+        commands.iter().all(|(operation, _)| PartialRead::of(&operation.kind).is_none());
+    let read = Read {
+        consistency: ReadConsistency::Snapshot,
+        omit: if needs_whole_values { Omit::Unavailable } else { Omit::UnavailableOrLarge },
+        response: Some(ResponseReservation::new(&quotas.responses)),
+        ..Read::of(commands.iter().map(|(operation, _)| operation.key.clone()))
+    };
+    let Ok(items) = keys.read_list(read).await else { return Vec::new() };
+
+    let context = keys.context();
+    let mut replies = Vec::with_capacity(commands.len());
+    // A reply can be much larger than its value, for example if it repeats a field.
+    let mut bytes_left = commands.len() * MEAN_REPLY_BYTES_MAX;
+    for ((operation, _), item) in commands.iter().zip(items.value) {
+        let Some(record) = item.into_record() else { break };
+        bytes_left += record.as_ref().map_or(0, |record| record.value.len());
+
+        let Effect::Reply(reply) = operation.next(Event::Read(record), &context) else { break };
+        let Some(rest) = bytes_left.checked_sub(reply.value_bytes()) else { break };
+        bytes_left = rest;
+        replies.push(reply);
+    }
+
+    for (operation, _) in &commands[replies.len()..] {
+        keys.frontend.service().refund_read(&operation.key);
+    }
+    replies
 }

@@ -24,7 +24,8 @@ use crate::frontend::quotas::Quotas;
 use crate::frontend::response_memory::ResponseMemory;
 use crate::frontend::state::Frontend;
 use crate::replica::sizes::check_key;
-use crate::router::{Consistency, RequestOptions};
+use crate::router::RequestOptions;
+use crate::router::reads::{Item, Items, Part, Read};
 use crate::rpc::error::RequestError;
 use crate::rpc::excerpt::Wanted;
 use crate::runtime::memory::Permit;
@@ -106,13 +107,9 @@ impl<'a> Keys<'a> {
 
     async fn resume(&self, operation: &Operation, event: Event) -> Result<Reply, Reply> {
         if let Some(read) = PartialRead::of(&operation.kind) {
-            let reply = self.frontend.service().read_part(
-                operation.key.clone(),
-                read,
-                self.options,
-                self.ticket,
-            );
-            return reply.await.map_err(|error| request_error_reply(self.frontend, error));
+            let read = Read { part: Part::Reply(read), ..Read::of([operation.key.clone()]) };
+            let item = self.read_list(read).await?.value.pop();
+            return item.and_then(Item::into_reply).ok_or_else(unexpected_result);
         }
 
         let only_changes_expiry =
@@ -147,20 +144,22 @@ impl<'a> Keys<'a> {
 
     /// Performs a linearizable read.
     pub async fn read(&self, key: Bytes) -> Result<Option<Record>, Reply> {
-        let served =
-            self.frontend.service().read(key, Consistency::Linearizable, self.options, self.ticket);
-        Ok(served.await.map_err(|error| request_error_reply(self.frontend, error))?.value)
+        Ok(self.read_list(Read::of([key])).await?.only_record().value)
     }
 
-    /// Like [`Keys::read`], but the value may be left out.
+    /// Like [`Keys::read`], but the value is left out.
     pub async fn read_metadata(&self, key: Bytes) -> Result<Option<Record>, Reply> {
-        let served = self
-            .frontend
-            .service()
-            .read_excerpt(key, Wanted::METADATA, self.options, self.ticket)
-            .await;
-        let served = served.map_err(|error| request_error_reply(self.frontend, error))?;
-        Ok(served.value.map(|excerpt| excerpt.record))
+        let read = Read { part: Part::Excerpt(Wanted::METADATA), ..Read::of([key]) };
+        Ok(self.read_list(read).await?.only_record().value)
+    }
+
+    /// Executes a read, without checking the caller's access.
+    pub async fn read_list(&self, read: Read) -> Result<Items, Reply> {
+        match self.frontend.service().read(read, self.options, self.ticket).await {
+            Ok(items) => Ok(items),
+            Err(RequestError::ReadTooLarge) => Err(Reply::too_large()),
+            Err(error) => Err(request_error_reply(self.frontend, error)),
+        }
     }
 
     /// Executes a write, without checking the caller's access.

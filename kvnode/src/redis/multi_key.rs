@@ -1,8 +1,10 @@
 //! `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK`: executes the atomic [parts](kvredis::multi_key)
 //! of a command.
 
+use std::future::ready;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use kvapi::batch::BATCH_BYTES_MAX;
 use kvcore::Level;
@@ -10,14 +12,15 @@ use kvcore::partition::Limits;
 use kvcore::transaction::driver::ResponseBuffer;
 use kvredis::multi::CrossTag;
 use kvredis::multi_key::{Part, PartRequest, deleted, split};
+use kvredis::operation::{Lookup, OperationKind, PartialRead};
 use kvredis::{Combine, Event, Operation, Reply};
-use placement::share_tag;
 
-use super::errors::{is_retryable, request_error_reply, unexpected_result};
+use super::errors::{is_retryable, unexpected_result};
 use super::keys::{Keys, read_within};
 use super::serve::RedisServer;
 use crate::frontend::quotas::Quotas;
 use crate::frontend::response_memory::ResponseMemory;
+use crate::router::reads::{self, Item, Omit, Read, ReadConsistency};
 use crate::runtime::memory::Permit;
 
 /// The maximum number of parts of one command that are read or deleted concurrently.
@@ -70,6 +73,11 @@ impl MultiKey<'_> {
         let deadline = self.keys.options.deadline;
         let memory = ResponseMemory::new(&quotas.responses, limits, parts.len(), deadline);
 
+        let parts = match parts.len() {
+            2.. if !is_write => self.read_lone_keys(parts, &mut items, &memory).await?,
+            _ => parts,
+        };
+
         let results = parts.into_iter().map(|part| self.part(part, is_write, &memory));
         let mut results = stream::iter(results).buffered(PARTS_IN_FLIGHT_MAX);
         let mut error = None;
@@ -105,6 +113,49 @@ impl MultiKey<'_> {
         }
     }
 
+    /// Reads the keys that are alone in their parts as lists, and stores their replies in `items`.
+    /// Returns the parts that remain.
+    async fn read_lone_keys(
+        &self,
+        parts: Vec<Part>,
+        items: &mut [Reply],
+        memory: &ResponseMemory<'_>,
+    ) -> Result<Vec<Part>, Reply> {
+        let (mut lone, mut rest): (Vec<_>, Vec<_>) =
+            parts.into_iter().partition(|part| lone_lookup(part).is_some());
+
+        while let Some((_, lookup)) = lone.first().and_then(lone_lookup) {
+            let list = lone.split_off(lone.len().saturating_sub(Limits::BATCH_MAX));
+            let keys = list.iter().filter_map(lone_lookup).map(|(key, _)| key.clone());
+            let is_existence = lookup == Lookup::Exists;
+            let read = Read {
+                part: reads::Part::Reply(PartialRead::Lookup(lookup)),
+                omit: if is_existence { Omit::UnavailableOrLarge } else { Omit::Unavailable },
+                response: Some(memory.transit()),
+                ..Read::of(keys)
+            };
+            let found = self.keys.read_list(read).await?.value;
+
+            for (part, item) in list.into_iter().zip(found) {
+                let Some(reply) = item.into_reply() else {
+                    if let Some((key, _)) = lone_lookup(&part) {
+                        self.keys.frontend.service().refund_read(key);
+                    }
+                    rest.push(part);
+                    continue;
+                };
+
+                let bytes = part.reply_bytes(std::slice::from_ref(&reply));
+                if memory.bytes() + bytes > BATCH_BYTES_MAX {
+                    return Err(Reply::too_large());
+                }
+                read_within(memory, || ready(Ok(())), |()| bytes).await?;
+                part.positions[0].iter().for_each(|position| items[*position] = reply.clone());
+            }
+        }
+        Ok(rest)
+    }
+
     /// Executes a part. A read waits for memory for its values.
     async fn part(
         &self,
@@ -130,8 +181,7 @@ impl MultiKey<'_> {
     ) -> Result<Vec<Reply>, Reply> {
         let size = |replies: &Vec<Reply>| part.reply_bytes(replies);
         // A transaction waits for memory before it fetches large values.
-        if let PartRequest::Read(read) = &part.request
-            && !read.keys.iter().all(|key| share_tag(&read.keys[0], key))
+        if let PartRequest::Read(_) = &part.request
             && let Some(reserved) = memory.reservation()
         {
             let replies = self.read(part, memory, Some(reserved.clone())).await?;
@@ -163,16 +213,14 @@ impl MultiKey<'_> {
                 Ok(vec![self.keys.execute_unchecked(operation.clone()).await?])
             }
             PartRequest::Read(read) => {
-                let replies = self.server.transactions.read_keys(
-                    read.clone(),
-                    self.keys.options,
+                let read = Read {
+                    part: reads::Part::Reply(PartialRead::Lookup(read.lookup())),
+                    consistency: ReadConsistency::Snapshot,
                     response,
-                    self.keys.ticket,
-                );
-                let replies = replies
-                    .await
-                    .map_err(|error| request_error_reply(self.keys.frontend, error))?;
-                replies.ok_or_else(Reply::too_large)
+                    ..Read::of(read.keys.iter().cloned())
+                };
+                let items = self.keys.read_list(read).await?.value;
+                Ok(items.into_iter().filter_map(Item::into_reply).collect())
             }
             PartRequest::Delete(writes) => {
                 match Event::of(self.keys.write_atomically(writes.clone()).await?) {
@@ -182,4 +230,13 @@ impl MultiKey<'_> {
             }
         }
     }
+}
+
+/// Returns the key and the lookup of a part that reads one key for `MGET` or `EXISTS`.
+fn lone_lookup(part: &Part) -> Option<(&Bytes, Lookup)> {
+    let PartRequest::One(Operation { key, kind: OperationKind::Lookup(lookup) }) = &part.request
+    else {
+        return None;
+    };
+    matches!(lookup, Lookup::ValueIfString | Lookup::Exists).then_some((key, *lookup))
 }

@@ -9,7 +9,6 @@ mod hold_budget;
 mod hung_reads;
 pub(crate) mod lock_queues;
 mod locks;
-mod multi_key;
 mod overload;
 mod quotas;
 pub(crate) mod reads;

@@ -1,4 +1,4 @@
-//! Reads single keys from this node's replicas.
+//! Serves a [`ReplicaRead`] from this node's replicas, and reads single keys.
 //!
 //! [`serve`] makes the decisions. A read from memory is served without waiting.
 
@@ -13,15 +13,14 @@ use kvcore::Rejection;
 use kvcore::partition::Record;
 use kvcore::read_gate::ReadTicket;
 use kvcore::transaction::serve::{self, Cached, Store, Stored, expires_ms};
-use kvredis::Reply;
-use kvredis::operation::PartialRead;
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 
 use super::sizes::check_key;
 use super::staleness::StalenessBound;
 use super::store::LocalStore;
 use crate::core_handle::groups::{LocalReplica, ReadKind};
-use crate::rpc::excerpt::{Excerpt, Wanted};
+use crate::rpc::messages::PeerResponse;
+use crate::rpc::reads::{Part, ReplicaRead, SingleKey};
 use crate::runtime::clock;
 
 /// The response to a read.
@@ -31,6 +30,12 @@ pub(crate) struct ReadResponse {
     pub record: Option<Bytes>,
     /// For a stale read: milliseconds since the replica last had every committed entry.
     pub staleness_ms: Option<u64>,
+}
+
+impl From<ReadResponse> for PeerResponse {
+    fn from(ReadResponse { record, staleness_ms }: ReadResponse) -> Self {
+        Self::Value { record, staleness_ms }
+    }
 }
 
 /// Runs a read that waits only for [`Store::cached_row`].
@@ -46,6 +51,39 @@ fn kind_of(consistency: Consistency) -> ReadKind {
 }
 
 impl LocalStore {
+    /// Serves a read for the node `from`. The ticket is for a read of a single key.
+    pub async fn serve_read(
+        &self,
+        from: NodeId,
+        read: ReplicaRead,
+        ticket: Option<ReadTicket>,
+        deadline: Instant,
+    ) -> Result<PeerResponse, Rejection> {
+        let Some(SingleKey { partition, key, consistency, .. }) = read.single_key() else {
+            // Boxed to keep the future of a single key small.
+            let snapshots = Box::pin(self.read_snapshots(from, read.partitions, deadline)).await?;
+            return Ok(PeerResponse::Snapshots(snapshots));
+        };
+
+        let stored = self.read((partition, ticket), key, consistency, deadline).await?;
+        let decode = |row: Option<Bytes>| {
+            let record = row.map(Record::decode).transpose();
+            record.map_err(|error| Rejection::Storage { reason: error.to_string() })
+        };
+
+        Ok(match &read.part {
+            Part::Value => stored.into(),
+            Part::Excerpt(wanted) => {
+                let record = decode(stored.record)?;
+                PeerResponse::Excerpt(record.map(|record| wanted.excerpt(record).encode()))
+            }
+            Part::Reply(read) => {
+                let record = decode(stored.record)?;
+                PeerResponse::Part(read.reply(record.as_ref(), self.clock.unix_ms(clock::now())))
+            }
+        })
+    }
+
     /// Reads a key's record. A linearizable read without a ticket gets one first.
     pub async fn read(
         &self,
@@ -74,46 +112,6 @@ impl LocalStore {
         let replica = self.replica(partition).ok_or_else(no_replica)?;
         let record = self.finish_read(&replica, kind_of(consistency), key, record);
         Ok(ReadResponse { record, staleness_ms })
-    }
-
-    /// Performs a linearizable read, and returns its Redis reply.
-    pub async fn read_part(
-        &self,
-        partition: PartitionId,
-        key: &Bytes,
-        read: &PartialRead,
-        deadline: Instant,
-    ) -> Result<Reply, Rejection> {
-        let record = self.read_record(partition, key, deadline).await?;
-        Ok(read.reply(record.as_ref(), self.clock.unix_ms(clock::now())))
-    }
-
-    /// Performs a linearizable read, and leaves out the unwanted bytes.
-    pub async fn read_excerpt(
-        &self,
-        partition: PartitionId,
-        key: &Bytes,
-        wanted: Wanted,
-        deadline: Instant,
-    ) -> Result<Option<Excerpt<Bytes>>, Rejection> {
-        let record = self.read_record(partition, key, deadline).await?;
-        Ok(record.map(|record| wanted.excerpt(record).encode()))
-    }
-
-    async fn read_record(
-        &self,
-        partition: PartitionId,
-        key: &Bytes,
-        deadline: Instant,
-    ) -> Result<Option<Record>, Rejection> {
-        let read = (partition, Some(serve::begin_read(self, partition, deadline).await?));
-        let stored = match self.read_fast(read, key, Consistency::Linearizable) {
-            Some(stored) => stored?,
-            None => Box::pin(self.read(read, key, Consistency::Linearizable, deadline)).await?,
-        };
-
-        let record = stored.record.map(Record::decode).transpose();
-        record.map_err(|error| Rejection::Storage { reason: error.to_string() })
     }
 
     /// Performs a linearizable read that fails instead of waiting for a lock.

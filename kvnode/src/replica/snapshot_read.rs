@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use kvcore::list::List;
 use kvcore::partition::transaction::Lock;
 use kvcore::partition::{Limits, Need};
 use kvcore::transaction::reads::{
@@ -16,6 +17,7 @@ use kvcore::transaction::serve::{
 };
 use kvcore::write_delay::WriteDelay;
 use kvcore::{Generation, GroupId, Overload, Rejection};
+use kvredis::hash::is_hash;
 use placement::{NodeId, PartitionId};
 use storage::{CacheLookup, ReadPoint, StorageError, decode_system_row};
 use tokio::time::timeout_at;
@@ -29,33 +31,20 @@ use crate::runtime::clock;
 const SMALL_BYTES_MAX: usize = 1 << 20;
 
 impl LocalStore {
-    /// Reads keys of a partition that this node leads, for the node `from`.
-    pub async fn read_snapshot(
-        &self,
-        from: NodeId,
-        partition: PartitionId,
-        request: SnapshotRequest,
-        deadline: Instant,
-    ) -> Result<SnapshotResponse, Rejection> {
-        let limit = SharedLimit::of([&request]);
-        self.read_filtered((from, partition), (request, |_| true), &limit, deadline).await
-    }
-
-    /// Calls [`LocalStore::read_snapshot`] for several partitions concurrently, and pools their limits.
+    /// Reads snapshots of partitions that this node leads concurrently, and pools their limits.
     pub async fn read_snapshots(
         &self,
         from: NodeId,
-        requests: Vec<(PartitionId, SnapshotRequest)>,
+        requests: List<(PartitionId, SnapshotRequest)>,
         deadline: Instant,
     ) -> Result<Vec<Result<SnapshotResponse, Rejection>>, Rejection> {
         if requests.len() > Limits::BATCH_MAX {
             return Err(Rejection::Malformed);
         }
         let limit = SharedLimit::of(requests.iter().map(|(_, request)| request));
-        let read = |(partition, request)| {
-            self.read_filtered((from, partition), (request, |_| true), &limit, deadline)
-        };
-        Ok(match <[_; 1]>::try_from(requests) {
+        let read =
+            |(partition, request)| self.read_snapshot((from, partition), request, &limit, deadline);
+        Ok(match requests.into_inner() {
             // Most batches of a small transaction have one request, which needs no allocated future.
             Ok([only]) => vec![read(only).await],
             Err(requests) => join_all(requests.into_iter().map(read)).await,
@@ -66,11 +55,10 @@ impl LocalStore {
         partitions.iter().for_each(|it| self.delay_writes(*it, WriteDelay::end(reader)));
     }
 
-    /// Like [`LocalStore::read_snapshot`], but omits the values that the filter rejects.
-    pub(super) async fn read_filtered(
+    async fn read_snapshot(
         &self,
         (from, partition): (NodeId, PartitionId),
-        (request, filter): (SnapshotRequest, Filter),
+        request: SnapshotRequest,
         limit: &SharedLimit,
         deadline: Instant,
     ) -> Result<SnapshotResponse, Rejection> {
@@ -79,6 +67,7 @@ impl LocalStore {
         let ticket = request
             .confirmation
             .and_then(|it| serve::begin_forwarded_read(self, partition, from, Some(it)));
+        let filter: Filter = if request.omits_hashes { |it| !is_hash(it) } else { |_| true };
         let request = Arc::new(request);
         let response =
             serve::read_snapshot(self, (partition, ticket), (&request, filter), limit, deadline)
@@ -103,7 +92,7 @@ impl LocalStore {
             let is_valid = |it: &KeyRequest| {
                 check_key(&it.key).is_ok() && ring.partition_of(&it.key) == partition
             };
-            Some((1..=Limits::BATCH_MAX).contains(&keys.len()) && keys.iter().all(is_valid))
+            Some((1..=Limits::ATOMIC_KEYS_MAX).contains(&keys.len()) && keys.iter().all(is_valid))
         });
         if is_valid.ok_or(Rejection::NotInitialised)? { Ok(()) } else { Err(Rejection::Malformed) }
     }

@@ -12,7 +12,6 @@ use kvcore::stamp::Stamp;
 use kvcore::transaction::driver::cleanup;
 use placement::PartitionId;
 
-use super::request::Read;
 use super::route::ATTEMPT_TIMEOUT;
 use super::{Consistency, RequestOptions, Router, Served};
 use crate::rpc::error::RequestError;
@@ -52,10 +51,10 @@ impl Router {
         };
 
         // The local replica may not have applied a reopening yet.
-        let consistency = Consistency::Linearizable;
-        let probe = Read { partition, key: PROBE_KEY, consistency, ticket: None };
         let deadline = Instant::now() + self.node.view().scaled(ATTEMPT_TIMEOUT);
-        match self.call_leader(partition, probe, deadline).await {
+        let options = RequestOptions { direct: false, deadline };
+        match self.route_key((partition, None), PROBE_KEY, Consistency::Linearizable, options).await
+        {
             Ok(_) => None,
             Err(RequestError::Closed(closure)) => Some(closure),
             Err(_) => presumed,

@@ -19,7 +19,7 @@ use futures_util::stream::{self, StreamExt};
 use kvcore::Overload;
 use kvcore::partition::transaction::Failure;
 use kvcore::partition::{Action, Condition, Record, Write, WriteResult};
-use kvcore::transaction::driver::{self, Allowance, ReservationGuard};
+use kvcore::transaction::driver::{self, Allowance, ListMode, ListRead, ReservationGuard};
 use kvcore::transaction::reads::KeyRequest;
 use kvcore::transaction::{self, Outcome};
 use kvredis::transaction::{KEYS_MAX, Scope, Transaction, Unreadable, Verdict};
@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use self::read_set::{OutOfMemory, ReadSet};
-use super::grouped_reads::records_of;
+use super::reads::decode;
 use super::route::BACKOFF;
 use super::{Consistency, RequestOptions, Router};
 use crate::replica::transactions::{Evaluation, RemoteSource};
@@ -178,13 +178,15 @@ impl<'a> Run<'a> {
         let request =
             |key: &Bytes| KeyRequest { key: key.clone(), with_value: self.to_read.contains(key) };
         let requests = keys.iter().map(request).collect();
-        let records = records_of(self.router.read_unlocked(requests, self.deadline).await);
-        if records.len() < keys.len() {
-            return Err(Setback::Conflict);
-        }
+        let list =
+            ListRead { keys: requests, mode: ListMode::Unlocked, value_bytes_max: usize::MAX };
+        let rows = driver::read_list(&**self.router, &list, &self.deadline.into()).await?;
 
-        for (key, record) in records.into_iter().filter(|(key, _)| self.to_read.contains(key)) {
-            self.reads.insert(key, record)?;
+        for (key, row) in keys.into_iter().zip(rows) {
+            let row = row.ok_or(Setback::Conflict)?;
+            if self.to_read.contains(&key) {
+                self.reads.insert(key, decode(row)?)?;
+            }
         }
         Ok(())
     }

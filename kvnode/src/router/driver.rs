@@ -172,6 +172,14 @@ impl Cluster for Router {
         read.map_err(|error| self.blame_deadline(error, began, deadline))
     }
 
+    fn try_read_snapshots(
+        &self,
+        requests: &[(PartitionId, SnapshotRequest)],
+        deadline: Instant,
+    ) -> impl Future<Output = Vec<Option<SnapshotResponse>>> + Send {
+        self.read_on_leaders(requests, deadline)
+    }
+
     async fn resume_writes(&self, reader: ReaderId, partitions: Vec<PartitionId>) {
         self.route_resume(reader, partitions).await;
     }

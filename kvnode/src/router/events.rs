@@ -13,11 +13,12 @@ use placement::{NodeId, PartitionId};
 use rand::seq::SliceRandom;
 use tokio::time::timeout_at;
 
-use super::request::{Read, Request};
+use super::request::Request;
 use super::{Consistency, RequestOptions, Router};
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
+use crate::rpc::reads::{Part, ReplicaRead};
 
 /// Number of peers queried at a time about leaders that this node cannot reach.
 const QUERIED_PEERS: usize = 4;
@@ -151,16 +152,15 @@ impl Router {
         key: &Bytes,
         deadline: Instant,
     ) -> Option<Option<Record>> {
-        let consistency = Consistency::Stale;
-        let stored = if node == self.node.id() {
-            match self.store.read_fast((partition, None), key, consistency) {
-                Some(stored) => stored,
-                None => self.store.read((partition, None), key, consistency, deadline).await,
-            }
+        let read = ReplicaRead::of_key(partition, key.clone(), Consistency::Stale, Part::Value);
+        let response = if node == self.node.id() {
+            self.store.serve_read(node, read, None, deadline).await.ok()?
         } else {
-            let request = Read { partition, key: key.clone(), consistency, ticket: None }.to_peer();
-            Read::from_peer(self.peers.call(node, request, deadline).await.ok()?)
+            let request = self.with_confirmations(PeerRequest::ReadSnapshots(read));
+            self.peers.call(node, request, deadline).await.ok()?
         };
-        stored.ok()?.record.map(Record::decode).transpose().ok()
+
+        let PeerResponse::Value { record, .. } = response else { return None };
+        record.map(Record::decode).transpose().ok()
     }
 }

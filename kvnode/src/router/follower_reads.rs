@@ -4,12 +4,11 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use kvcore::LogIndex;
 use kvcore::routing::reads::{ReadResult, Reader};
 use kvcore::routing::shared::SharedCalls;
-use kvcore::{GroupId, LogIndex};
 use placement::{NodeId, PartitionId};
 
-use super::request::Read;
 use super::{Consistency, RequestOptions, Router};
 use crate::core_handle::groups::WaitingForLeader;
 use crate::rpc::error::RequestError;
@@ -65,15 +64,10 @@ impl Reader for Router {
         key: &Bytes,
         deadline: Instant,
     ) -> ReadResult<RequestError> {
-        let request = Read {
-            partition,
-            key: key.clone(),
-            consistency: Consistency::Linearizable,
-            ticket: None,
-        };
         let options = RequestOptions { direct: false, deadline };
-        let (response, node) =
-            self.route(GroupId::of_partition(partition), request, options).await?;
+        let routed =
+            self.route_key((partition, None), key.clone(), Consistency::Linearizable, options);
+        let (response, node) = routed.await?;
         Ok((response.record, node))
     }
 

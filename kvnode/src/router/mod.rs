@@ -17,15 +17,13 @@ pub mod cuts;
 mod driver;
 mod events;
 mod follower_reads;
-mod grouped_reads;
 mod hints;
 mod lock_queue;
 mod lock_recovery;
-mod multi_key;
 mod outages;
-mod partial_reads;
 mod quotas;
 mod read_only;
+pub mod reads;
 mod request;
 mod rounds;
 mod route;
@@ -48,13 +46,11 @@ use kvadmin::view::View;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::readiness::{self, LocalGroup};
 use kvcore::health::Sickness;
-use kvcore::partition::{Command, Record, WriteOutcome};
-use kvcore::read_gate::ReadTicket;
+use kvcore::partition::{Command, WriteOutcome};
 use kvcore::routing::Ticket as _;
-use kvcore::routing::reads::{self, ReadResult};
+use kvcore::routing::reads::ReadResult;
 use kvcore::settings::ELECTION_TIMEOUT;
 use kvcore::stamp::Stamp;
-use kvcore::transaction::serve;
 use kvcore::{GroupId, LogIndex};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Placement};
 use tokio::sync::Semaphore;
@@ -62,8 +58,7 @@ use tokio::sync::Semaphore;
 use crate::admission::Ticket;
 use crate::identity::local::LocalNode;
 use crate::rate_limits::RatesByPrefix;
-use crate::replica::reads::ReadResponse;
-use crate::replica::sizes::{check_command, check_key};
+use crate::replica::sizes::check_command;
 use crate::replica::store::{LocalStore, WriteResponse};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
@@ -72,13 +67,12 @@ use coalesce::Coalesced;
 use coordinator::Coordination;
 pub(crate) use coordinator::transactions_total;
 use counts::RouteCounts;
-pub use grouped_reads::RecordsByKey;
 use hints::LeaderHints;
 pub use kvapi::Consistency;
 pub use kvcore::listing::KeyPage;
 pub use kvcore::routing::RequestOptions;
 use outages::Outages;
-use request::{ClusterRequest, RateShares, Read, TransferLeadership, Write};
+use request::{ClusterRequest, RateShares, TransferLeadership, Write};
 use unresponsive::UnresponsiveNodes;
 
 /// A response, with metadata about where it was served.
@@ -220,46 +214,6 @@ impl Router {
         Ok(self.served(outcome, partition, node, None))
     }
 
-    /// Reads a key's record with the requested consistency.
-    pub async fn read(
-        &self,
-        key: Bytes,
-        consistency: Consistency,
-        options: RequestOptions,
-    ) -> Result<Served<Option<Record>>, RequestError> {
-        check_key(&key)?;
-        let partition = self.partition_of(&key)?;
-        let ticket = match consistency {
-            Consistency::Linearizable => {
-                let _working = self.ticket.working();
-                serve::try_begin_read(&self.store, partition, options.deadline).await
-            }
-            Consistency::Stale => None,
-        };
-
-        let may_share =
-            !options.direct && consistency == Consistency::Linearizable && ticket.is_none();
-        let (stored, node) =
-            match self.read_local((partition, ticket), &key, consistency, options).await {
-                Some(stored) => (stored, self.node.id()),
-                None if may_share => {
-                    // Box the slow paths, to keep the future small for reads served from memory.
-                    let _working = self.ticket.working();
-                    let (record, node) =
-                        Box::pin(reads::read(self, partition, &key, options.deadline)).await?;
-                    (ReadResponse { record, staleness_ms: None }, node)
-                }
-                None => {
-                    let request = Read { partition, key, consistency, ticket };
-                    Box::pin(self.route(GroupId::of_partition(partition), request, options)).await?
-                }
-            };
-        let ReadResponse { record, staleness_ms } = stored;
-        let record = record.map(Record::decode).transpose();
-        let record = record.map_err(|error| RequestError::Storage { reason: error.to_string() })?;
-        Ok(self.served(record, partition, node, staleness_ms))
-    }
-
     /// Executes a command on group 0's leader.
     pub(crate) async fn cluster(
         &self,
@@ -377,6 +331,10 @@ impl Router {
         }
     }
 
+    pub(crate) fn leads_locally(&self, partition: PartitionId) -> bool {
+        self.store.groups.load().of_partition(partition).is_some_and(|group| group.is_leader)
+    }
+
     /// Returns the share of requests misrouted since the last call, per mille.
     pub(crate) fn take_misrouted_per_mille(&self) -> u32 {
         self.route_counts.take_per_mille()
@@ -394,32 +352,6 @@ impl Router {
     fn partition_of(&self, key: &[u8]) -> Result<PartitionId, RequestError> {
         let lookup = || self.node.view().with(|view| view.map(|view| view.ring.partition_of(key)));
         self.route_counts.time(lookup).ok_or(RequestError::NotInitialised)
-    }
-
-    /// Tries to serve a read locally: a linearizable read with a ticket from memory, or a stale
-    /// read.
-    async fn read_local(
-        &self,
-        (partition, ticket): (PartitionId, Option<ReadTicket>),
-        key: &Bytes,
-        consistency: Consistency,
-        options: RequestOptions,
-    ) -> Option<ReadResponse> {
-        if consistency == Consistency::Stale && self.store.is_sick() {
-            return None;
-        }
-        let response =
-            match (self.store.read_fast((partition, ticket), key, consistency), consistency) {
-                (Some(response), _) => response,
-                // The value is not in memory, but the local disk is still closer than another node.
-                (None, Consistency::Stale) => {
-                    let _working = self.ticket.working();
-                    Box::pin(self.store.read((partition, None), key, consistency, options.deadline))
-                        .await
-                }
-                (None, Consistency::Linearizable) => return None,
-            };
-        response.ok()
     }
 
     fn served<T>(

@@ -3,7 +3,6 @@
 use std::future::Future;
 use std::time::Instant;
 
-use bytes::Bytes;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::hold_budget::{HoldCall, HoldVerdict};
 use kvcore::partition::Command;
@@ -13,11 +12,10 @@ use kvcore::stamp::Stamp;
 use kvcore::{GroupId, Rejection, stall};
 use placement::{NodeId, PartitionId};
 
-use super::Consistency;
 use crate::rate_limits::RatesByPrefix;
-use crate::replica::reads::ReadResponse;
 use crate::replica::store::{LocalStore, WriteResponse};
 use crate::rpc::messages::{PeerRequest, PeerResponse};
+use crate::rpc::reads::{ReadConsistency, ReplicaRead};
 
 /// A request to the leader of a group.
 pub(super) trait Request: Clone + Send + Sync {
@@ -91,23 +89,22 @@ impl Request for Write {
     }
 }
 
-/// A client read.
+/// A client read of keys in one partition.
 #[derive(Clone, Debug)]
-pub(super) struct Read {
-    pub partition: PartitionId,
-    pub key: Bytes,
-    pub consistency: Consistency,
+pub(super) struct PartitionRead {
+    pub read: ReplicaRead,
     /// Set if the read has already begun on the local replica.
     pub ticket: Option<ReadTicket>,
 }
 
-impl Request for Read {
-    type Response = ReadResponse;
+impl Request for PartitionRead {
+    type Response = PeerResponse;
 
     fn policy(&self) -> Policy {
-        match self.consistency {
-            Consistency::Linearizable => Policy::READ,
-            Consistency::Stale => Policy::READ.on_any_replica(),
+        let policy = Policy::READ.with_bytes(self.read.size());
+        match self.read.consistency {
+            ReadConsistency::Snapshot | ReadConsistency::Linearizable => policy,
+            ReadConsistency::Stale => policy.on_any_replica(),
         }
     }
 
@@ -115,21 +112,24 @@ impl Request for Read {
         self,
         store: &LocalStore,
         deadline: Instant,
-    ) -> Result<ReadResponse, Rejection> {
-        store.read((self.partition, self.ticket), &self.key, self.consistency, deadline).await
+    ) -> Result<PeerResponse, Rejection> {
+        Self::from_peer(store.serve_read(store.node, self.read, self.ticket, deadline).await?)
     }
 
     fn to_peer(self) -> PeerRequest {
-        let Self { partition, key, consistency, ticket: _ } = self;
-        PeerRequest::Read { partition, key, consistency, confirmation: None }
+        PeerRequest::ReadSnapshots(self.read)
     }
 
-    fn from_peer(response: PeerResponse) -> Result<ReadResponse, Rejection> {
-        match response {
-            PeerResponse::Value { record, staleness_ms } => {
-                Ok(ReadResponse { record, staleness_ms })
+    fn from_peer(response: PeerResponse) -> Result<PeerResponse, Rejection> {
+        match &response {
+            PeerResponse::Snapshots(results) if let [Err(rejection)] = &results[..] => {
+                Err(rejection.clone())
             }
-            other => Err(other.into_rejection()),
+            PeerResponse::Value { .. }
+            | PeerResponse::Excerpt(_)
+            | PeerResponse::Part(_)
+            | PeerResponse::Snapshots(_) => Ok(response),
+            _ => Err(response.into_rejection()),
         }
     }
 }

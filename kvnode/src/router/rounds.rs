@@ -14,6 +14,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::yield_now;
 
 use super::Router;
+use crate::legacy;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 
 impl Router {
@@ -36,8 +37,15 @@ impl Router {
     }
 
     /// Adds this node's confirmations to a read that is about to be sent. Call it for each attempt, after
-    /// every read that shares the attempt has arrived.
+    /// every read that shares the attempt has arrived. At feature level 18, translates the read instead.
     pub(super) fn with_confirmations(&self, mut request: PeerRequest) -> PeerRequest {
+        request = match request {
+            PeerRequest::ReadSnapshots(read) if !self.store.has_level(Level::LIST_READS) => {
+                return legacy::reads::to_level_18(read);
+            }
+            other => other,
+        };
+
         request.confirm_leaders(|partition| {
             let confirmation = self.store.groups.load().confirmation(partition);
             confirmation.filter(|_| self.store.has_level(Level::CONFIRMED_READS))

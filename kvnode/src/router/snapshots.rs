@@ -1,10 +1,11 @@
-//! Routes the calls of read-only transactions. A pass takes one request for each node.
+//! Routes the reads of several keys. They are split by leader, and then by count and bytes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::{join_all, try_join_all};
+use kvcore::partition::Limits;
 use kvcore::partition::transaction::Holder;
 use kvcore::routing::Policy;
 use kvcore::routing::candidates;
@@ -18,47 +19,18 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::Router;
-use super::request::Request;
+use super::reads::wrong_response;
+use super::request::{PartitionRead, Request};
 use crate::observability::clients::trace::{Phase, Timer};
 use crate::replica::serve::HomeQuery;
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
+use crate::rpc::reads::ReplicaRead;
 use crate::transport::CallError;
 
-#[derive(Clone, Debug)]
-struct ReadSnapshot {
-    partition: PartitionId,
-    request: SnapshotRequest,
-}
-
-impl Request for ReadSnapshot {
-    type Response = SnapshotResponse;
-
-    fn policy(&self) -> Policy {
-        Policy::READ.with_bytes(self.request.size())
-    }
-
-    async fn execute(
-        self,
-        store: &LocalStore,
-        deadline: Instant,
-    ) -> Result<SnapshotResponse, Rejection> {
-        store.read_snapshot(store.node, self.partition, self.request, deadline).await
-    }
-
-    fn to_peer(self) -> PeerRequest {
-        let Self { partition, request } = self;
-        PeerRequest::ReadSnapshot { partition, request }
-    }
-
-    fn from_peer(response: PeerResponse) -> Result<SnapshotResponse, Rejection> {
-        match response {
-            PeerResponse::Snapshot(response) => Ok(response),
-            other => Err(other.into_rejection()),
-        }
-    }
-}
+/// A node gets another request once the keys have this size, so that no frame holds up its connection.
+const BATCH_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IsUncommitted(pub Holder);
@@ -103,12 +75,25 @@ impl Router {
         let mut routed = Vec::new();
         for ((partition, request), response) in requests.into_iter().zip(&responses) {
             if response.is_none() {
-                let request = ReadSnapshot { partition, request };
-                routed.push(Box::pin(self.call_leader(partition, request, deadline)));
+                routed.push(Box::pin(self.route_snapshot(partition, request, deadline)));
             }
         }
         let mut routed = try_join_all(routed).await?.into_iter();
         Ok(responses.into_iter().filter_map(|it| it.or_else(|| routed.next())).collect())
+    }
+
+    async fn route_snapshot(
+        &self,
+        partition: PartitionId,
+        request: SnapshotRequest,
+        deadline: Instant,
+    ) -> Result<SnapshotResponse, RequestError> {
+        let read = ReplicaRead::of_snapshots([(partition, request)]);
+        let response =
+            self.call_leader(partition, PartitionRead { read, ticket: None }, deadline).await?;
+
+        let PeerResponse::Snapshots(mut results) = response else { return Err(wrong_response()) };
+        results.pop().and_then(Result::ok).ok_or_else(wrong_response)
     }
 
     /// Makes one attempt on each presumed leader. Returns `None` for the requests that were not served.
@@ -120,10 +105,14 @@ impl Router {
         let mut responses = vec![None; requests.len()];
         let _working = self.ticket.working();
         let read = |(node, indexes): (NodeId, Vec<usize>)| {
-            let batch = indexes.iter().map(|index| requests[*index].clone()).collect();
+            let batch = ReplicaRead::of_snapshots(indexes.iter().map(|it| requests[*it].clone()));
             async move { (indexes, self.read_on(node, batch, deadline).await) }
         };
-        let batches = self.by_leader(requests.iter().map(|(partition, _)| *partition));
+        let mut batches = Vec::new();
+        for (node, indexes) in self.by_leader(requests.iter().map(|(partition, _)| *partition)) {
+            let parts = split(indexes, |index| requests[index].1.size());
+            batches.extend(parts.into_iter().map(|part| (node, part)));
+        }
 
         for (indexes, results) in join_all(batches.into_iter().map(read)).await {
             for (index, result) in indexes.into_iter().zip(results) {
@@ -191,14 +180,14 @@ impl Router {
     async fn read_on(
         &self,
         node: NodeId,
-        batch: Vec<(PartitionId, SnapshotRequest)>,
+        batch: ReplicaRead,
         deadline: Instant,
     ) -> Vec<Result<SnapshotResponse, Rejection>> {
         let deadline = deadline.min(Instant::now() + self.scaled(ATTEMPT_TIMEOUT));
         let _timer = Timer::start(Phase::Reading);
         if node == self.node.id() {
             // Boxed to keep the futures for the other nodes small.
-            return Box::pin(self.store.read_snapshots(node, batch, deadline))
+            return Box::pin(self.store.read_snapshots(node, batch.partitions, deadline))
                 .await
                 .unwrap_or_default();
         }
@@ -210,4 +199,23 @@ impl Router {
         }
         Vec::new()
     }
+}
+
+/// Splits the indexes of one node's requests into batches that it accepts.
+fn split(indexes: Vec<usize>, bytes_of: impl Fn(usize) -> usize) -> Vec<Vec<usize>> {
+    let mut batches: Vec<Vec<usize>> = Vec::new();
+    let mut bytes = 0;
+    for index in indexes {
+        match batches.last_mut() {
+            Some(batch) if batch.len() < Limits::BATCH_MAX && bytes < BATCH_BYTES_MAX => {
+                batch.push(index);
+            }
+            Some(_) | None => {
+                batches.push(vec![index]);
+                bytes = 0;
+            }
+        }
+        bytes += bytes_of(index);
+    }
+    batches
 }

@@ -98,7 +98,9 @@ impl PeerService for Peer {
             Reaction::Apply if matches!(request, PeerRequest::ReadIndex { .. }) => {
                 responder.respond(PeerResponse::ReadIndex(kvcore::LogIndex(1)));
             }
-            Reaction::Apply if matches!(request, PeerRequest::Read { .. }) => {
+            Reaction::Apply
+                if matches!(request, PeerRequest::Read { .. } | PeerRequest::ReadSnapshots(_)) =>
+            {
                 responder.respond(PeerResponse::Value { record: None, staleness_ms: None });
             }
             Reaction::Apply if matches!(request, PeerRequest::Scan { .. }) => {

@@ -36,6 +36,7 @@ use super::compaction::{CompactionCall, CompactionReport};
 use super::diagnostics::{Diagnostic, DiagnosticQuery};
 use super::excerpt::{Excerpt, Wanted};
 use super::lock_queue::{LockWait, Turn};
+use super::reads::{ReadConsistency, ReplicaRead};
 use super::timings::WriteTimings;
 use super::transactions::{CutRetention, TransactionStatus};
 use crate::observability::journal::{Cursor, Entry, JournalPage};
@@ -52,16 +53,8 @@ pub enum PeerRequest {
         partition: PartitionId,
         command: Command,
     },
-    /// A client read.
-    Read {
-        /// The key's partition according to the sender's ring.
-        partition: PartitionId,
-        key: Bytes,
-        consistency: Consistency,
-        /// The sender's confirmation of the leader.
-        #[serde(with = "kvcore::codec::Since::<19>")]
-        confirmation: Option<LeaderConfirmation>,
-    },
+    /// Read a key. Only sent at feature level 18.
+    Read { partition: PartitionId, key: Bytes, consistency: Consistency },
     /// Return the receiver's identity.
     Identify,
     /// Permanently accept this bootstrap state, and create the receiver's initial replicas.
@@ -163,13 +156,9 @@ pub enum PeerRequest {
     FindLeaders { partitions: Vec<PartitionId> },
     /// Scan those of the given partitions that the receiver leads.
     ScanRange { partitions: Vec<PartitionId>, range: KeyRange },
-    /// Read several keys from one snapshot. The receiver must lead the partition.
-    ReadKeys {
-        /// The tag's partition according to the sender's ring.
-        partition: PartitionId,
-        read: KeysRead,
-    },
-    /// Read keys for one pass of a read-only transaction. The receiver must lead the partition.
+    /// Read several keys from one snapshot. Only version 0.6.0 sends this.
+    ReadKeys { partition: PartitionId, read: KeysRead },
+    /// Read a snapshot of one partition. Only version 0.6.0 sends this.
     ReadSnapshot { partition: PartitionId, request: SnapshotRequest },
     /// Report on a partition's transactions. The receiver must lead the partition.
     TransactionStatus { partition: PartitionId, with_locks: bool },
@@ -177,19 +166,19 @@ pub enum PeerRequest {
     RetainCut { cut: CutId, retention: CutRetention },
     /// An attempt that the receiver coordinates was wounded.
     Wounded(TransactionId),
-    /// Like [`PeerRequest::ReadSnapshot`] for each partition.
-    ReadSnapshots(Vec<(PartitionId, SnapshotRequest)>),
+    /// Read clients' keys. Unless the read is stale, the receiver must lead the partitions.
+    ReadSnapshots(ReplicaRead),
     /// End a reader's delay of writes.
     ResumeWrites { reader: ReaderId, partitions: Vec<PartitionId> },
     /// Return whether an attempt has not committed so far. The receiver must lead its home.
     IsUncommitted(Holder),
     /// Merge these entries, and return the changes to the receiver's journal after the cursor.
     ExchangeJournal { entries: Vec<Entry>, after: Cursor },
-    /// Read a part of a value. The receiver must lead the partition.
+    /// Read a part of a value. Only sent at feature level 18.
     ReadPart { partition: PartitionId, key: Bytes, read: PartialRead },
     /// Wait in the queue of a client's lock. The receiver must lead the partition.
     WaitForLock { partition: PartitionId, wait: LockWait },
-    /// Read a record with a range of its value. The receiver must lead the partition.
+    /// Read a record with a range of its value. Only sent at feature level 18.
     ReadExcerpt { partition: PartitionId, key: Bytes, wanted: Wanted },
     /// An operator's query.
     Diagnose(DiagnosticQuery),
@@ -321,19 +310,24 @@ pub struct Identity {
 impl PeerRequest {
     /// Adds the sender's confirmations to a request that reads on a leader.
     pub fn confirm_leaders(&mut self, confirm: impl Fn(PartitionId) -> Option<LeaderConfirmation>) {
-        if let Self::Read {
-            partition, consistency: Consistency::Linearizable, confirmation, ..
-        }
-        | Self::ReadIndex { partition, confirmation }
-        | Self::Transact { partition, confirmation, .. }
-        | Self::ReadSnapshot { partition, request: SnapshotRequest { confirmation, .. } } = self
+        if let Self::ReadIndex { partition, confirmation }
+        | Self::Transact { partition, confirmation, .. } = self
         {
             *confirmation = confirm(*partition);
-        } else if let Self::ReadSnapshots(requests) = self {
-            for (partition, request) in requests {
+        } else if let Self::ReadSnapshots(read) = self
+            && read.consistency != ReadConsistency::Stale
+        {
+            for (partition, request) in &mut read.partitions {
                 request.confirmation = confirm(*partition);
             }
         }
+    }
+
+    /// Returns a feature level that the encoding needs, if that is known without a trial.
+    #[must_use]
+    pub fn known_level(&self) -> Option<Level> {
+        matches!(self, Self::ReadSnapshots(read) if read.consistency != ReadConsistency::Snapshot)
+            .then_some(Level::LIST_READS)
     }
 
     /// Returns whether the request must not be executed after a [stall](kvcore::stall).
@@ -363,9 +357,7 @@ impl PeerRequest {
                 Self::WaitForLock { partition: _, wait } => wait.key.len(),
                 Self::ReadKeys { partition: _, read } => read.size(),
                 Self::ReadSnapshot { partition: _, request } => request.size(),
-                Self::ReadSnapshots(requests) => {
-                    requests.iter().map(|(_, it)| 32 + it.size()).sum()
-                }
+                Self::ReadSnapshots(read) => read.size(),
                 Self::AcceptBootstrap(state) => state_size(state),
                 Self::Identify
                 | Self::Register(_)

@@ -6,5 +6,6 @@ pub mod error;
 pub mod excerpt;
 pub mod lock_queue;
 pub mod messages;
+pub mod reads;
 pub mod timings;
 pub mod transactions;

@@ -384,7 +384,8 @@ pub fn append_request(body: &mut Vec<u8>, id: u64, remaining: Duration, request:
     let remaining_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX);
     body.extend_from_slice(&id.to_le_bytes());
     body.extend_from_slice(&remaining_ms.to_le_bytes());
-    append_sized(body, |body| codec::append(body, Level::INITIAL, request));
+    let known = request.known_level().unwrap_or(Level::INITIAL);
+    append_sized(body, |body| codec::append(body, known, request));
 }
 
 /// Parses a body of requests.

@@ -75,6 +75,7 @@ impl ResponseQueue {
         let is_large_value = matches!(
             response,
             PeerResponse::Value { .. }
+                | PeerResponse::Snapshots(_)
                 | PeerResponse::Replies(_)
                 | PeerResponse::Part(_)
                 | PeerResponse::Excerpt(_)

@@ -17,6 +17,7 @@ use super::coordinator::Outcome;
 pub use super::part::Part;
 use crate::codec::{self, Since};
 use crate::ids::LogIndex;
+use crate::list::List;
 use crate::partition::transaction::{Failure, Holder, Lock, TransactionId, Verdict};
 use crate::partition::{Action, ClockOffset, RecordHead, Write, WriteResult};
 use crate::quorum::LeaderConfirmation;
@@ -43,7 +44,8 @@ pub fn is_uncommitted(id: TransactionId, verdict: Option<&Verdict>, floor_ms: u6
 /// A request to read keys of one partition from one snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SnapshotRequest {
-    pub keys: Vec<KeyRequest>,
+    #[serde(with = "crate::list")]
+    pub keys: List<KeyRequest>,
     /// The limit on the size of the values.
     pub bytes_max: u32,
     #[serde(with = "Since::<16>")]
@@ -58,6 +60,9 @@ pub struct SnapshotRequest {
     /// The sender's confirmation of the leader, sampled for this attempt.
     #[serde(with = "Since::<19>")]
     pub confirmation: Option<LeaderConfirmation>,
+    /// Whether Redis hashes may be returned like keys whose values were not requested.
+    #[serde(with = "Since::<19>")]
+    pub omits_hashes: bool,
 }
 
 /// The conditions under which a [`SnapshotRead`] would have the same result again.
@@ -89,7 +94,7 @@ pub struct KeyRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum SnapshotResponse {
     Read(SnapshotRead),
-    /// The values exceed the request's limit.
+    /// The values exceed the request's limit. Only version 0.6.0 sends this.
     TooLarge,
     /// Each attempt has met another lock, or the reader must end its delay before it waits for one.
     Contended,

@@ -3,6 +3,7 @@
 
 mod confirmed_reads;
 mod contention;
+mod list_reads;
 mod pipelines;
 mod routing;
 mod script;

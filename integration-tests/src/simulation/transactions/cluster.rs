@@ -185,6 +185,20 @@ impl Cluster for Task {
         try_join_all(requests.into_iter().map(read)).await
     }
 
+    async fn try_read_snapshots(
+        &self,
+        requests: &[(PartitionId, SnapshotRequest)],
+        deadline: Instant,
+    ) -> Vec<Option<SnapshotResponse>> {
+        let deadline = deadline.min(self.now() + ATTEMPT_TIMEOUT);
+        let mut reads = Vec::new();
+        for request in requests {
+            let read = self.read_snapshots(vec![request.clone()], deadline);
+            reads.push(async move { read.await.ok()?.pop() });
+        }
+        join_all(reads).await
+    }
+
     async fn resume_writes(&self, reader: ReaderId, partitions: Vec<PartitionId>) {
         let resume = |it| self.route(it, Call::ResumeWrites(reader), self.now() + ATTEMPT_TIMEOUT);
         join_all(partitions.into_iter().map(resume)).await;

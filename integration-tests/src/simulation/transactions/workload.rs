@@ -17,7 +17,8 @@ use kvcore::routing::RequestOptions;
 use kvcore::routing::reads::read_as_follower;
 use kvcore::stamp::Stamp;
 use kvcore::transaction::cut::HOLD_TIMEOUT;
-use kvcore::transaction::driver::{self, Allowance, Cluster, cleanup};
+use kvcore::transaction::driver::{self, Allowance, Cluster, ListMode, ListRead, cleanup};
+use kvcore::transaction::reads::KeyRequest;
 use kvcore::transaction::runtime::Runtime;
 use kvcore::transaction::{Outcome, StepError, Transaction};
 use placement::PartitionId;
@@ -52,6 +53,10 @@ pub enum Operation {
     Get(Bytes),
     /// A get that the receiving node serves from its own replica, if it can.
     FollowerGet(Bytes),
+    /// Reads keys at one instant, as a pipeline of gets does. It counts only if no key is omitted.
+    ListRead(Vec<Bytes>),
+    /// A get of the first key, in a batch with gets of the other keys.
+    BatchGet(Vec<Bytes>),
 }
 
 impl Operation {
@@ -63,6 +68,10 @@ impl Operation {
                 writes.clone()
             }
             Self::Write(write) => vec![write.clone()],
+            Self::ListRead(keys) => {
+                keys.iter().flat_map(|key| Self::Get(key.clone()).writes()).collect()
+            }
+            Self::BatchGet(keys) => Self::Get(keys[0].clone()).writes(),
             Self::Get(key) | Self::FollowerGet(key) => vec![Write {
                 key: key.clone(),
                 action: Action::Read,
@@ -240,9 +249,12 @@ impl World {
         let keys: Vec<Bytes> = (0..count).map(draw).collect();
         let first = keys[0].clone();
         match rng.index(20) {
-            0..2 => Operation::Get(first),
+            0 => Operation::Get(first),
+            1 if self.transactions.values.is_multiple_of(2) => Operation::Get(first),
+            1 => Operation::BatchGet(keys),
             2 => Operation::FollowerGet(first),
             3..6 => Operation::Write(self.draw_write(node, first, 4..12)),
+            6 if self.transactions.values.is_multiple_of(2) => Operation::ListRead(keys),
             6..10 => {
                 let writes = keys.into_iter().map(|key| self.draw_write(node, key, 0..4)).collect();
                 Operation::Transaction { writes, has_idempotency_key: false }
@@ -351,6 +363,22 @@ impl Task {
         driver::execute(self, transaction, reservation, &deadline.into()).await
     }
 
+    /// Returns a result for each key, or `None` if the key was omitted.
+    async fn read_list(
+        &self,
+        keys: Vec<Bytes>,
+        mode: ListMode,
+        deadline: Instant,
+    ) -> Vec<Option<WriteResult>> {
+        let count = keys.len();
+        let keys = keys.into_iter().map(|key| KeyRequest { key, with_value: true }).collect();
+        let list = ListRead { keys, mode, value_bytes_max: usize::MAX };
+
+        let rows = driver::read_list(self, &list, &deadline.into()).await;
+        let rows = rows.unwrap_or_else(|_| vec![None; count]);
+        rows.into_iter().map(|row| row.map(WriteResult::Read)).collect()
+    }
+
     /// Executes a request. A single-key request has the outcome of the equivalent transaction.
     async fn execute(
         self: &Arc<Self>,
@@ -387,6 +415,16 @@ impl Task {
                 let allowance = Allowance { is_pipeline, ..deadline.into() };
                 let transaction = Transaction { writes, idempotency_key: None };
                 let outcome = driver::execute(self, transaction, None, &allowance).await;
+                return outcome.unwrap_or(Outcome::NotApplied(partition));
+            }
+            Operation::ListRead(keys) => {
+                let results = self.read_list(keys, ListMode::OneInstant, deadline).await;
+                let results = results.into_iter().collect::<Option<Vec<_>>>();
+                return results.map_or(Outcome::NotApplied(partition), Outcome::Committed);
+            }
+            Operation::BatchGet(keys) => {
+                let first = self.read_list(keys, ListMode::EachKey, deadline).await.swap_remove(0);
+                let outcome = first.map(|result| Outcome::Committed(vec![result]));
                 return outcome.unwrap_or(Outcome::NotApplied(partition));
             }
             Operation::Write(write) => Call::Write(Command::Write(write)),

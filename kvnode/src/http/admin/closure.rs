@@ -21,7 +21,8 @@ use crate::http::kv::claims;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 use crate::observability::journal::{Kind, Line};
-use crate::router::{Consistency, RequestOptions};
+use crate::router::RequestOptions;
+use crate::router::reads::Read;
 use crate::rpc::error::RequestError;
 use crate::runtime::clock::halfway_to;
 
@@ -122,8 +123,8 @@ pub fn has_closures(app: &App) -> bool {
 async fn is_claimed(app: &App, deadline: Instant) -> Result<bool, RequestError> {
     let options = RequestOptions { direct: false, deadline };
     for key in MARKER_KEYS.map(Bytes::from_static) {
-        let marker = app.service().read(key, Consistency::Linearizable, options, Ticket::NONE);
-        if marker.await?.value.is_some() {
+        let marker = app.service().read(Read::of([key]), options, Ticket::NONE);
+        if marker.await?.only_record().value.is_some() {
             return Ok(true);
         }
     }

@@ -10,6 +10,7 @@ use kvcore::partition::{Action, Command, Condition, Record, SingleOutcome, Write
 use crate::admission::Ticket;
 use crate::frontend::auth::Caller;
 use crate::http::server::app::App;
+use crate::router::reads::Read;
 use crate::router::{RequestOptions, Served};
 use crate::rpc::error::RequestError;
 
@@ -26,9 +27,10 @@ pub async fn read(
     options: RequestOptions,
     ticket: &Ticket,
 ) -> Result<Served<Option<Record>>, RequestError> {
-    match app.service().read_beyond_limits(key.clone(), options, ticket).await {
+    let read = Read { is_limited: false, ..Read::of([key.clone()]) };
+    match app.service().read(read, options, ticket).await {
         Err(RequestError::Closed(_)) => Box::pin(read_closed(app, key, options, ticket)).await,
-        served => served,
+        served => Ok(served?.only_record()),
     }
 }
 

@@ -13,7 +13,8 @@ use crate::admission::Ticket;
 use crate::frontend::auth::Caller;
 use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::http::server::app::App;
-use crate::router::{Consistency, RequestOptions, Served};
+use crate::router::reads::Read;
+use crate::router::{RequestOptions, Served};
 use crate::rpc::error::RequestError;
 
 /// Who has sent a write.
@@ -59,12 +60,9 @@ pub async fn require(
         || reject(ProblemCode::MalformedRequest, "invalid `KV-Claim` header: expected `KEY RUN`");
     let claim = Claim::parse(header).ok_or_else(malformed)?;
     let options = RequestOptions { direct: false, deadline };
-    let read = app
-        .service()
-        .read(claim.key.into(), Consistency::Linearizable, options, Ticket::NONE)
-        .await;
+    let read = app.service().read(Read::of([claim.key.into()]), options, Ticket::NONE).await;
     let served = read.map_err(|error| request_rejection(error, app.service().view().as_deref()))?;
-    match served.value {
+    match served.only_record().value {
         Some(record) if claim.holds(&record.value) => {
             Ok(if caller.is_admin() { Writer::Admin } else { Writer::ClaimHolder })
         }

@@ -55,6 +55,7 @@ use crate::http::server::problem::{key_rejection, method_not_allowed};
 use crate::http::server::stamps::StampHeader;
 use crate::http::server::values::{decimal, etag};
 use crate::router::Served;
+use crate::router::reads::{Items, Part, Read};
 use crate::rpc::error::RequestError;
 use crate::rpc::excerpt::Excerpt;
 
@@ -157,22 +158,16 @@ async fn get(app: &App, head: &Parts, key: Bytes, caller: &Caller) -> Result<Res
 
     let wanted = wanted_by(head).filter(|_| consistency == Consistency::Linearizable);
     let get = || async {
-        let served = match wanted {
-            Some(wanted) => {
-                app.service().read_excerpt(key.clone(), wanted, options, Ticket::NONE).await
-            }
-            None => {
-                let read = app.service().read(key.clone(), consistency, options, Ticket::NONE);
-                read.await.map(Served::into_excerpt)
-            }
-        };
+        let part = wanted.map_or(Part::Value, Part::Excerpt);
+        let read = Read { part, consistency: consistency.into(), ..Read::of([key.clone()]) };
+        let served = app.service().read(read, options, Ticket::NONE).await.map(Items::only_excerpt);
         if !matches!(served, Err(RequestError::Closed(_) | RequestError::RateLimited(_)))
             || !bypass::is_requested(caller, &head.headers)
         {
             return served;
         }
         let read = Box::pin(bypass::read(app, key.clone(), options, Ticket::NONE));
-        read.await.map(Served::into_excerpt)
+        Ok(read.await?.map_value(|record| record.map(Excerpt::whole)))
     };
     let served = memory.read(get, size).await.ok_or_else(response_buffer_full)?;
     let served = served.map_err(|error| to_api_error(app, error))?;

@@ -16,6 +16,7 @@ use kvapi::scan::ScanOrder;
 use kvcore::cluster::{self, ClusterCommand, ClusterOutcome, ClusterState};
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError};
 use kvcore::decisions::bootstrap::{BootstrapStart, BootstrapSummary};
+use kvcore::list::List;
 use kvcore::listing::KeyRange;
 use kvcore::partition::transaction::CutId;
 use kvcore::partition::{
@@ -36,11 +37,11 @@ use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
 use crate::router::contents::{Contents, ContentsRequest, WantedChanges};
 use crate::router::cuts::{CutOutcome, TakenCut, WantedCut, WantedKind};
-use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
+use crate::router::reads::{Item, Items, Omit, Read, ReadConsistency};
+use crate::router::{KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
 use crate::rpc::error::RequestError;
-use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::rpc::transactions::CutRetention;
 use crate::service::{AdminService, KeyService, TransferError};
@@ -240,12 +241,17 @@ impl KeyService for FakeNode {
 
     fn read(
         &self,
-        key: Bytes,
-        consistency: Consistency,
+        read: Read,
         options: RequestOptions,
         _: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>> {
+    ) -> BoxFuture<'_, Result<Items, RequestError>> {
         Box::pin(async move {
+            // Each key of a batch is then read alone, and can fail on its own.
+            if read.omit != Omit::Nothing {
+                return Err(RequestError::Contended);
+            }
+
+            let key = read.keys[0].clone();
             self.fail(&key, options)?;
             if key.starts_with(b"{!electing}") {
                 tokio::time::sleep_until(options.deadline.into()).await;
@@ -253,8 +259,9 @@ impl KeyService for FakeNode {
             if key.starts_with(b"{") && Instant::now() >= options.deadline {
                 return Err(RequestError::NoLeader { partition: self.partition(&key)? });
             }
-            let mut served = self.served(&key, self.record(&key))?;
-            served.staleness_ms = (consistency == Consistency::Stale).then_some(40);
+            let item = Item::of(&read.part, self.record(&key), || self.clock_ms());
+            let mut served = self.served(&key, List::from_buf([item]))?;
+            served.staleness_ms = (read.consistency == ReadConsistency::Stale).then_some(40);
             Ok(served)
         })
     }
@@ -290,23 +297,6 @@ impl KeyService for FakeNode {
             let more = records.len() > keys_max;
             records.truncate(keys_max);
             Ok(KeyPage { records, more })
-        })
-    }
-
-    fn read_excerpt(
-        &self,
-        key: Bytes,
-        wanted: Wanted,
-        options: RequestOptions,
-        _: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<Option<Excerpt>>, RequestError>> {
-        Box::pin(async move {
-            let mut served = self
-                .read(key, Consistency::Linearizable, options, Ticket::NONE)
-                .await?
-                .into_excerpt();
-            served.value = served.value.map(|whole| wanted.excerpt(whole.record));
-            Ok(served)
         })
     }
 

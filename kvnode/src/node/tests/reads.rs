@@ -8,10 +8,11 @@ use kvcore::LogIndex;
 use kvcore::partition::{Action, Command, Condition, Lifetime, Write};
 use kvcore::watch::events::EventCursor;
 use kvredis::Reply;
-use kvredis::multi_key::KeysRead;
+use kvredis::operation::{Lookup, PartialRead};
 use tempfile::TempDir;
 
 use super::{Node, TIMEOUT, address, config, options, read, ready, wait_for, within, write};
+use crate::router::reads::{Item, Part, Read, ReadConsistency};
 use crate::runtime::clock;
 use crate::watch::{Notification, Position, Subscription, WatchHandle};
 
@@ -147,12 +148,18 @@ async fn a_read_of_several_keys_hides_an_expired_value_although_nothing_was_logg
             if now_ms >= expired_ms { Ok(()) } else { Err(now_ms) }
         })
         .await;
-        let read = KeysRead { keys: vec!["{t}expired".into(), "{t}kept".into()], with_values };
-        let expected = match with_values {
-            true => vec![Reply::Null, Reply::text("v")],
-            false => vec![Reply::flag(false), Reply::flag(true)],
+        let lookup = if with_values { Lookup::ValueIfString } else { Lookup::Exists };
+        let read = Read {
+            part: Part::Reply(PartialRead::Lookup(lookup)),
+            consistency: ReadConsistency::Snapshot,
+            ..Read::of(["{t}expired".into(), "{t}kept".into()])
         };
-        assert_eq!(node.router().read_keys(read, within(TIMEOUT), None).await, Ok(Some(expected)));
+        let expected = match with_values {
+            true => [Reply::Null, Reply::text("v")],
+            false => [Reply::flag(false), Reply::flag(true)],
+        };
+        let items = node.router().read_list(read, within(TIMEOUT)).await.unwrap().value;
+        assert_eq!(items[..], expected.map(Item::Reply));
     }
     node.stop().await;
 }

@@ -56,8 +56,9 @@ impl Connection {
         self.skip_requests(count - 1);
         self.running = count;
         let client = Transactions { ticket: &ticket, deadline, ..client };
-        let replies =
-            self.socket.during(pin!(ticket.run(client.execute_group(group.kind, commands)))).await;
+        let quotas = self.quotas();
+        let executed = client.execute_group(group.kind, commands, &quotas);
+        let replies = self.socket.during(pin!(ticket.run(executed))).await;
         self.running = 0;
 
         let executed = replies.len();

@@ -306,7 +306,6 @@ fn requests_and_responses_round_trip() {
             partition: PartitionId::new(1),
             key: Bytes::from_static(b"key"),
             consistency: Consistency::Stale,
-            confirmation: None,
         },
         PeerRequest::Identify,
         PeerRequest::AcceptBootstrap(Box::new(state(CLUSTER, initial_nodes.clone()))),

@@ -69,8 +69,7 @@ async fn an_abandoned_request_releases_its_memory_while_the_queue_is_stuck() {
     let (calls, _task) = calls();
     let key = Bytes::from(vec![0; 100]);
     let (partition, consistency) = (placement::PartitionId::new(0), kvapi::Consistency::Stale);
-    let request =
-        PeerRequest::Read { partition, key: key.clone(), consistency, confirmation: None };
+    let request = PeerRequest::Read { partition, key: key.clone(), consistency };
     assert!(calls.call(request, soon()).now_or_never().is_none());
     assert!(key.is_unique());
 }

@@ -7,6 +7,7 @@
 //! - `latches`: the queues in which transactions wait before they take locks.
 //! - `popularity`: the key counts by which a transaction chooses its home.
 //! - `passes`: read-only transactions.
+//! - `list_read`: reads of many keys that return what is available.
 //! - `read_budget`: the memory for the values that either kind reads.
 //! - `lock_wait`: the retries of any request that has met a lock.
 //! - [`cleanup`]: the locks and decisions that coordinators have left behind.
@@ -16,6 +17,7 @@ pub mod cleanup;
 mod commit;
 mod cut;
 mod latches;
+mod list_read;
 mod lock_wait;
 mod passes;
 mod popularity;
@@ -31,6 +33,7 @@ use placement::{NodeId, PartitionId};
 
 pub use self::commit::{ReservationGuard, reserve};
 pub use self::cut::take_cut;
+pub use self::list_read::{ListMode, ListRead, ListRecords, read_list};
 pub use self::lock_wait::LockWait;
 pub use self::passes::{Values, read};
 pub use self::read_budget::{Allowance, ResponseBuffer};
@@ -123,6 +126,14 @@ pub trait Cluster: Runtime {
         requests: Vec<(PartitionId, SnapshotRequest)>,
         deadline: Instant,
     ) -> impl Future<Output = Result<Vec<SnapshotResponse>, Self::Error>> + Send;
+
+    /// Like [`Cluster::read_snapshots`], but makes one attempt on each presumed leader. Returns `None`
+    /// for the requests that were not served.
+    fn try_read_snapshots(
+        &self,
+        requests: &[(PartitionId, SnapshotRequest)],
+        deadline: Instant,
+    ) -> impl Future<Output = Vec<Option<SnapshotResponse>>> + Send;
 
     /// Ends a reader's delay of writes in these partitions. Best effort.
     fn resume_writes(

@@ -42,6 +42,8 @@ const DELAY_MIN: Duration = Duration::from_millis(50);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Values {
     Needed,
+    /// A Redis hash may be returned as absent.
+    NeededUnlessHash,
     /// A key that exists may be returned with an empty value.
     Optional,
 }
@@ -54,7 +56,7 @@ pub async fn read<C: Cluster>(
     allowance: &Allowance,
 ) -> Result<Outcome, C::Error> {
     let deadline = allowance.deadline;
-    let has_reads = values == Values::Needed && writes.iter().any(|it| it.action == Action::Read);
+    let has_reads = values != Values::Optional && writes.iter().any(|it| it.action == Action::Read);
     let mut reader = Reader {
         cluster,
         transaction: ReadOnlyTransaction::new(writes.clone(), cluster.partitioner()?),
@@ -309,13 +311,14 @@ impl<C: Cluster> Reader<'_, C> {
         let previous = self.previous.get(part);
         let needs_value = |index: usize| {
             let before = previous.map(|read| &read.keys[index]);
-            self.values == Values::Needed
+            self.values != Values::Optional
                 && before.is_none_or(|it| it.is_live && it.record.is_none())
         };
         let holders = previous.into_iter().flat_map(|read| &read.holders);
         let wait_for: Vec<_> =
             holders.filter(|it| self.may_have_committed(it)).map(|it| it.id).collect();
         let mut request = SnapshotRequest { delay: self.delay, ..parts[part].request(needs_value) };
+        request.omits_hashes = self.values == Values::NeededUnlessHash;
         if parts.len() > 1 {
             let is_complete = wait_for.is_empty() && !request.has_values();
             request.known = previous.filter(|_| is_complete).map(SnapshotRead::known_state);
@@ -333,7 +336,9 @@ impl<C: Cluster> Reader<'_, C> {
             let same = before.next().filter(|before| before.head == key.head);
             if key.is_live && key.record.is_none() {
                 key.record = match self.values {
-                    Values::Needed => same.and_then(|it| it.record.clone()),
+                    Values::Needed | Values::NeededUnlessHash => {
+                        same.and_then(|it| it.record.clone())
+                    }
                     Values::Optional => key.head.map(empty),
                 };
             }

@@ -22,6 +22,9 @@ const SPARE_BYTES: usize = 1 << 20;
 pub trait ResponseBuffer: Send + Sync {
     /// Releases what was reserved, and waits for `bytes`. Returns `false` at `until`.
     fn reserve(&self, bytes: usize, until: Instant) -> BoxFuture<'_, bool>;
+
+    /// Raises the reservation toward `bytes` while plenty of memory is free. Returns its new size.
+    fn reserve_spare(&self, bytes: usize) -> usize;
 }
 
 /// The time and the memory that a request may use.

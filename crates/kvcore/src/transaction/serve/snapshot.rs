@@ -59,14 +59,10 @@ impl SharedLimit {
         }))
     }
 
-    fn exceeded_by(&self, request: &SnapshotRequest) -> SnapshotResponse {
+    fn exceeded(&self) -> SnapshotResponse {
         self.0.left.store(0, Ordering::Relaxed);
         let value_bytes = self.0.value_bytes.load(Ordering::Relaxed).try_into().unwrap_or(u32::MAX);
-        match request.locks {
-            // The sender may be below feature level 16.
-            LockPolicy::Wait => SnapshotResponse::TooLarge,
-            LockPolicy::Report { .. } => SnapshotResponse::TooLargeWith { value_bytes },
-        }
+        SnapshotResponse::TooLargeWith { value_bytes }
     }
 
     /// Returns whether the bytes fit. If not, nothing remains, so that the other requests stop early.
@@ -172,7 +168,7 @@ pub async fn read_snapshot<S: Store>(
         let Some(Found { keys, bytes, mut blocking, mut writers, awaits_commit, needs_tick }) =
             store.run_query(point, query).await?
         else {
-            return Ok(limit.exceeded_by(request));
+            return Ok(limit.exceeded());
         };
 
         let may_pass = blocking.is_empty();
@@ -202,7 +198,7 @@ pub async fn read_snapshot<S: Store>(
             Box::pin(store.commit_tick(partition, deadline)).await?;
             has_ticked = true;
         } else if !limit.take(bytes) {
-            return Ok(limit.exceeded_by(request));
+            return Ok(limit.exceeded());
         } else {
             let gate = &replica.gate;
             let requested = request.keys.iter().map(|it| &it.key[..]);

@@ -1,11 +1,11 @@
 //! The reads and writes of a non-atomic batch, within the limits of one batch.
 
+use std::collections::HashMap;
 use std::future::ready;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use kvapi::Consistency;
 use kvapi::batch::{BATCH_BYTES_MAX, OpResult};
 use kvcore::partition::{Command, Limits, Record, WriteOutcome, WriteResult};
 use kvcore::stamp::Stamp;
@@ -22,6 +22,7 @@ use crate::http::kv::claims::Writer;
 use crate::http::kv::operations::{failure, op_result, read_result, request_problem};
 use crate::http::server::app::App;
 use crate::router::RequestOptions;
+use crate::router::reads::{Items, Omit, Read};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock::halfway_to;
 use crate::runtime::memory::Permit;
@@ -31,6 +32,9 @@ use crate::runtime::memory::Permit;
 pub(super) const WRITE_BYTES_MAX: usize = 2 << 20;
 
 type ReadResult = Result<Option<Record>, RequestError>;
+
+/// The results of reads. `None` means that the key does not exist.
+pub(super) type RecordsByKey = HashMap<Bytes, Option<Record>>;
 
 pub(super) struct Calls<'a> {
     pub app: &'a App,
@@ -114,7 +118,8 @@ impl<'a> Calls<'a> {
                     Box::pin(bypass::read(self.app, key.clone(), self.options, ticket)).await
                 }
                 Writer::Client | Writer::ClaimHolder => {
-                    service.read(key.clone(), Consistency::Linearizable, self.options, ticket).await
+                    let read = service.read(Read::of([key.clone()]), self.options, ticket);
+                    read.await.map(Items::only_record)
                 }
             };
             Ok(served?.value)
@@ -122,6 +127,27 @@ impl<'a> Calls<'a> {
 
         let partition = service.view().map(|view| view.ring.partition_of(key));
         self.read_permits.run(partition, self.add_to_response(get)).await
+    }
+
+    /// Reads keys together. Omits the keys that need [`Calls::read`] to wait or to get their own errors.
+    pub async fn read_list(&self, keys: &[Bytes], ticket: &Ticket) -> RecordsByKey {
+        let service = self.app.service();
+        let read = Read {
+            omit: Omit::Unavailable,
+            response: Some(self.response.transit()),
+            ..Read::of(keys.iter().cloned())
+        };
+
+        let mut records = RecordsByKey::with_capacity(keys.len());
+        let Ok(items) = service.read(read, self.options, ticket).await else { return records };
+        for (key, item) in keys.iter().zip(items.value) {
+            if let Some(record) = item.into_record() {
+                records.insert(key.clone(), record);
+            } else {
+                service.refund_read(key);
+            }
+        }
+        records
     }
 
     /// Returns the result for a record that has been read already.

@@ -17,11 +17,10 @@ use parking_lot::Mutex;
 use placement::PartitionId;
 use tokio::sync::OnceCell;
 
-use super::calls::{Calls, WRITE_BYTES_MAX};
+use super::calls::{Calls, RecordsByKey, WRITE_BYTES_MAX};
 use crate::admission::Ticket;
 use crate::http::kv::operations::{failure, op_result, request_problem, unexpected_outcome};
 use crate::http::kv::writes::idempotency_problem;
-use crate::router::RecordsByKey;
 use crate::rpc::error::RequestError;
 
 /// The maximum size of the writes that share a command.
@@ -172,14 +171,7 @@ impl PartRun<'_> {
             return;
         }
 
-        let Calls { app, options, .. } = self.batch.calls;
-        let read_all = || {
-            app.service().read_group(
-                self.batch.grouped_keys.clone(),
-                options.deadline,
-                &self.ticket,
-            )
-        };
+        let read_all = || self.batch.calls.read_list(&self.batch.grouped_keys, &self.ticket);
         let records = self.batch.grouped_records.get_or_init(read_all).await;
 
         let (found, missing): (Vec<_>, Vec<_>) =
