@@ -1,6 +1,8 @@
 //! Bulk work has no cliffs: its peer requests and syncs follow the number of leaders and the bytes,
 //! and not the number of keys.
 
+mod reads;
+
 use integration_tests::cluster::Cluster;
 use integration_tests::metrics;
 
