@@ -132,7 +132,9 @@ impl<'a> Calls<'a> {
     /// Reads keys together. Omits the keys that need [`Calls::read`] to wait or to get their own errors.
     pub async fn read_list(&self, keys: &[Bytes], ticket: &Ticket) -> RecordsByKey {
         let service = self.app.service();
+        let is_limited = !matches!(self.writer, Writer::Admin);
         let read = Read {
+            is_limited,
             omit: Omit::Unavailable,
             response: Some(self.response.transit()),
             ..Read::of(keys.iter().cloned())
@@ -143,7 +145,7 @@ impl<'a> Calls<'a> {
         for (key, item) in keys.iter().zip(items.value) {
             if let Some(record) = item.into_record() {
                 records.insert(key.clone(), record);
-            } else {
+            } else if is_limited {
                 service.refund_read(key);
             }
         }
