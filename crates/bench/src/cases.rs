@@ -1,5 +1,5 @@
 //! The parts `large` (more data than memory), `scale` (moving data, many partitions), `cpu`,
-//! `transactions`, `zipfian`, `resilience` and `applications`. Their cases compare measurements with targets, which the output
+//! `transactions`, `zipfian`, `resilience`, `applications` and `breadth`. Their cases compare measurements with targets, which the output
 //! calls "bars".
 //!
 //! Each case starts its own clusters. The cases share [`bulk`] to load data, [`writes`] to send
@@ -10,6 +10,7 @@ mod background;
 mod backup;
 mod backup_catalog;
 mod backup_follow;
+pub mod breadth;
 mod bulk;
 mod cpu;
 mod expiry;
@@ -55,6 +56,7 @@ pub struct Options {
     pub transaction_rate: u32,
     /// The page into which the case `systems` writes its table.
     pub table: Option<PathBuf>,
+    pub breadth: breadth::Options,
 }
 
 /// The data sizes and durations of all cases.
@@ -193,14 +195,12 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::Rebalance => resilience::rebalance::run(&mut run),
         Case::RollingRestart => resilience::restart::run(&mut run),
         Case::Pipelines => applications::redis::pipelines(&mut run, options.baseline.as_deref()),
-        Case::LargeValues => {
-            applications::redis::large_values(&mut run, options.baseline.as_deref())
-        }
         Case::ColdListing => applications::storage::cold_listing(&mut run),
         Case::Watches => applications::watches::run(&mut run),
         Case::IdempotentPut => applications::idempotent::run(&mut run),
         Case::Locks => applications::locks::run(&mut run),
         Case::CleanRestart => applications::storage::clean_restart(&mut run),
+        Case::Features => breadth::run(&mut run, &options.breadth),
     };
     // Record the error as a missed target. Otherwise a case that stopped early could appear to
     // pass.

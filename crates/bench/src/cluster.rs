@@ -45,7 +45,7 @@ pub enum System {
     Etcd,
     /// Three masters without replicas.
     Redis,
-    /// One server in the part `large`, and a primary with two replicas in the case `systems`.
+    /// One server in the part `large`, and a primary with two replicas elsewhere.
     Kvrocks,
     /// A primary with two replicas; only in the case `systems`.
     Valkey,
@@ -202,7 +202,9 @@ impl Cluster {
                 .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
                 .args(["--initial-cluster", &members.join(","), "--logger", "zap"])
                 // A long benchmark exceeds the default quota.
-                .args(["--quota-backend-bytes", "8589934592"]);
+                .args(["--quota-backend-bytes", "8589934592"])
+                // As large as a transaction of ringkv.
+                .args(["--max-txn-ops", "1000", "--max-request-bytes", "8388608"]);
             processes.start(command, &dir.path().join(format!("{port}.log")))?;
         }
         let addresses = ports.map(|port| format!("127.0.0.1:{port}")).to_vec();
@@ -427,6 +429,16 @@ impl Cluster {
             bail!("kvctl {} failed: {}", arguments.join(" "), stderr.trim());
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// Starts `kvctl` with its output in a file. Dropping the result stops the command.
+    pub fn spawn_kvctl(&self, arguments: &[&str], log: &Path) -> Result<impl Sized + use<>> {
+        let mut command = Command::new(self.config.binaries.join("kvctl"));
+        command.args(arguments).env("KVCTL_ENDPOINTS", self.addresses.join(","));
+
+        let mut processes = Processes::default();
+        processes.start(command, log)?;
+        Ok(processes)
     }
 
     /// Sends a `GET` to ringkv's admin API and parses the JSON response.

@@ -28,6 +28,10 @@ const SUCCESS: u8 = field(2);
 /// Tags of `RequestOp.request_range` and `RequestOp.request_put`.
 const REQUEST_RANGE: u8 = field(1);
 const REQUEST_PUT: u8 = field(2);
+/// Tag of `RequestOp.request_delete_range`.
+const REQUEST_DELETE: u8 = field(3);
+/// Tag of `RangeRequest.range_end` and `DeleteRangeRequest.range_end`.
+const RANGE_END: u8 = field(2);
 
 /// The etcd member that receives the requests.
 #[derive(Debug)]
@@ -102,7 +106,37 @@ impl Client for EtcdClient {
     }
 }
 
-/// Calls other than gets and puts. It connects on first use.
+/// An operation. A get or a delete has a key and the end of its range, which is empty for one key.
+pub enum Call<'a> {
+    Get(&'a str, &'a str),
+    /// The lease 0 means none.
+    Put {
+        key: &'a str,
+        value: &'a str,
+        lease: u64,
+    },
+    Delete(&'a str, &'a str),
+}
+
+impl Call<'_> {
+    /// Returns the method, the tag in a transaction, and the request.
+    fn encode(&self) -> (&'static str, u8, Bytes) {
+        let range =
+            |key: &str, end: &str| message(&[(KEY, key.as_bytes()), (RANGE_END, end.as_bytes())]);
+        match *self {
+            Self::Get(key, end) => ("etcdserverpb.KV/Range", REQUEST_RANGE, range(key, end)),
+            Self::Delete(key, end) => {
+                ("etcdserverpb.KV/DeleteRange", REQUEST_DELETE, range(key, end))
+            }
+            Self::Put { key, value, lease } => {
+                let fields = [(KEY, key.as_bytes()), (VALUE, value.as_bytes())];
+                ("etcdserverpb.KV/Put", REQUEST_PUT, message_with_numbers(&fields, &[(3, lease)]))
+            }
+        }
+    }
+}
+
+/// Calls outside the load generator. It connects on first use.
 pub struct Connection {
     target: Arc<Target>,
     sender: Option<Sender>,
@@ -115,8 +149,24 @@ impl Connection {
 
     /// Reads the first `keys` keys from `start`, with their values.
     pub async fn scan(&mut self, start: &[u8], keys: u64) -> anyhow::Result<()> {
-        let request = message_with_numbers(&[(KEY, start), (field(2), b"\0")], &[(3, keys)]);
+        let request = message_with_numbers(&[(KEY, start), (RANGE_END, b"\0")], &[(3, keys)]);
         self.call("etcdserverpb.KV/Range", request).await
+    }
+
+    /// Executes one operation, or several as a transaction.
+    pub async fn execute(&mut self, calls: &[Call<'_>]) -> anyhow::Result<()> {
+        if let [call] = calls {
+            let (method, _, request) = call.encode();
+            return self.call(method, request).await;
+        }
+
+        let nest = |call: &Call| {
+            let (_, tag, request) = call.encode();
+            message(&[(tag, &request[PREFIX_BYTES..])])
+        };
+        let ops: Vec<_> = calls.iter().map(nest).collect();
+        let fields: Vec<_> = ops.iter().map(|op| (SUCCESS, &op[PREFIX_BYTES..])).collect();
+        self.call("etcdserverpb.KV/Txn", message(&fields)).await
     }
 
     /// Creates a lease of an hour.

@@ -1,19 +1,21 @@
 //! HTTP requests outside the load generator. A blocking request uses a new connection.
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use http::header::HOST;
-use http_body_util::{BodyExt, Empty};
+use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use kvapi::Problem;
 
 /// Longer than a node's request timeout, so that the node's own error arrives first.
 pub const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a stream may deliver other lines than the expected ones.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A complete response.
 pub struct Response {
@@ -21,8 +23,8 @@ pub struct Response {
     pub body: String,
 }
 
-/// A persistent connection for requests without a body.
-pub struct Connection(http1::SendRequest<Empty<Bytes>>);
+/// A persistent connection.
+pub struct Connection(http1::SendRequest<Full<Bytes>>);
 
 impl Connection {
     pub async fn open(address: &str) -> Result<Self> {
@@ -35,11 +37,53 @@ impl Connection {
     }
 
     pub async fn send(&mut self, request: http::request::Builder) -> Result<http::Response<Bytes>> {
-        let request = request.header(HOST, "localhost").body(Empty::new())?;
+        self.send_with(request, Bytes::new()).await
+    }
+
+    pub async fn send_with(
+        &mut self,
+        request: http::request::Builder,
+        body: Bytes,
+    ) -> Result<http::Response<Bytes>> {
+        let request = request.header(HOST, "localhost").body(Full::new(body))?;
         self.0.ready().await?;
 
         let (head, body) = self.0.send_request(request).await?.into_parts();
         Ok(http::Response::from_parts(head, body.collect().await?.to_bytes()))
+    }
+}
+
+/// The response to a `POST` that does not end, such as a watch.
+pub struct Stream(BufReader<TcpStream>);
+
+impl Stream {
+    pub fn open(address: &str, path: &str, body: &str) -> Result<Self> {
+        let mut socket = TcpStream::connect(address)?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
+
+        let head =
+            format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nContent-Length: {}", body.len());
+        socket.write_all(format!("{head}\r\n\r\n{body}").as_bytes())?;
+        Ok(Self(BufReader::new(socket)))
+    }
+
+    /// Reads lines until a text has appeared `count` times, and returns the last line.
+    pub fn read_until(&mut self, text: &str, count: usize) -> Result<String> {
+        let began = Instant::now();
+        let mut line = String::new();
+        let mut seen = 0;
+
+        while seen < count {
+            line.clear();
+            ensure!(self.0.read_line(&mut line)? > 0, "the stream has ended");
+            ensure!(!line.starts_with("HTTP/") || line.contains(" 200 "), "{}", line.trim_end());
+            ensure!(
+                began.elapsed() < STREAM_TIMEOUT,
+                "`{text}` has appeared {seen} of {count} times"
+            );
+            seen += line.matches(text).count();
+        }
+        Ok(line)
     }
 }
 

@@ -55,8 +55,8 @@ struct Args {
         requires = "parts"
     )]
     cases: Vec<Case>,
-    /// Rounds of the comparison, of the parts `scale`, `cpu`, `transactions` and `applications`, and of the case
-    /// `wide` [default: 5, or 3 with --quick].
+    /// Rounds of the comparison, of the parts `scale`, `cpu`, `transactions`, `applications` and `breadth`,
+    /// and of the case `wide` [default: 5, or 3 with --quick].
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: Option<u8>,
     /// Duration of each load, except in the parts `changes`, `large`, `scale`, `zipfian` and `resilience`
@@ -78,7 +78,7 @@ struct Args {
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
     /// Directory with the kvnode and kvctl of an earlier release, for the cases `baseline`,
-    /// `backup`, `join`, `plain`, `uniform`, `reads`, `pipelines` and `large-values`.
+    /// `backup`, `join`, `plain`, `uniform`, `reads` and `pipelines`.
     #[arg(long, value_name = "DIR")]
     baseline: Option<PathBuf>,
     /// File for the HTML page; the results are written next to it as JSON.
@@ -96,6 +96,8 @@ struct Args {
     /// Regenerate the page from the JSON results of an earlier run, without measuring.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["parts", "quick"])]
     from: Option<PathBuf>,
+    #[command(flatten)]
+    breadth: cases::breadth::Options,
 }
 
 impl Args {
@@ -186,7 +188,8 @@ fn measure(args: &Args) -> Result<Session> {
         false => args.parts.clone(),
     };
     let has_cpu = chosen.contains(&Part::Cpu);
-    let kvrocks = (has_cpu || chosen.contains(&Part::Large)).then_some(System::Kvrocks);
+    let has_kvrocks = has_cpu || chosen.contains(&Part::Large) || chosen.contains(&Part::Breadth);
+    let kvrocks = has_kvrocks.then_some(System::Kvrocks);
     let valkey = has_cpu.then_some(System::Valkey);
     for system in System::ALL.into_iter().chain(kvrocks).chain(valkey) {
         match system.version(&config.binaries) {
@@ -214,6 +217,7 @@ fn measure(args: &Args) -> Result<Session> {
             | Part::Transactions
             | Part::Zipfian
             | Part::Applications
+            | Part::Breadth
             | Part::Resilience => run_cases(&mut session, part, args),
         }
     }
@@ -229,6 +233,7 @@ fn run_cases(session: &mut Session, part: Part, args: &Args) {
         baseline: args.baseline.clone(),
         transaction_rate: args.transaction_rate,
         table: args.table.clone(),
+        breadth: args.breadth.clone(),
     };
     let chosen = if args.cases.is_empty() { Case::value_variants() } else { &args.cases };
     for &case in chosen.iter().filter(|case| case.part() == part) {

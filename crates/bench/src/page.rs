@@ -14,7 +14,7 @@ use studies::{Cell, Sheet, Study, in_bytes};
 
 use crate::cluster::System;
 use crate::results::{Part, Results, Sample, Spread};
-use cases::{applications, cpu, large, resilience, scale, transactions, zipfian};
+use cases::{applications, breadth, cpu, large, resilience, scale, transactions, zipfian};
 use changes::changes;
 use sweeps::{caches, clients, partitions, value_sizes};
 
@@ -32,6 +32,7 @@ pub fn page(results: &Results) -> String {
         scale(results),
         cpu(results),
         applications(results),
+        breadth(results),
         transactions(results),
         zipfian(results),
         resilience(results),

@@ -95,17 +95,18 @@ impl Connection {
 
     /// Sends a command, and fails unless the command succeeds.
     pub fn call(&mut self, arguments: &[Vec<u8>]) -> Result<()> {
-        self.pipeline(&[arguments])
+        self.pipeline(&[arguments]).map(drop)
     }
 
-    /// Sends commands in one write, and fails unless all succeed.
-    pub fn pipeline(&mut self, commands: &[impl AsRef<[Vec<u8>]>]) -> Result<()> {
+    /// Sends commands in one write, and fails unless all succeed. Returns the replies' bulk strings.
+    pub fn pipeline(&mut self, commands: &[impl AsRef<[Vec<u8>]>]) -> Result<Vec<Vec<u8>>> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
             None => {
                 let stream = std::net::TcpStream::connect((Ipv4Addr::LOCALHOST, self.port))?;
                 stream.set_nodelay(true)?;
                 stream.set_read_timeout(Some(crate::http::TIMEOUT))?;
+                stream.set_write_timeout(Some(crate::http::TIMEOUT))?;
                 BufReader::new(stream)
             }
         };
@@ -119,22 +120,30 @@ impl Connection {
         }
         stream.get_mut().write_all(&bytes)?;
 
+        let mut strings = Vec::new();
         for _ in commands {
-            skip_reply(&mut stream)?;
+            read_reply(&mut stream, &mut strings)?;
         }
         self.stream = Some(stream);
-        Ok(())
+        Ok(strings)
     }
 }
 
-/// Reads one reply. Fails at the first error in it.
-fn skip_reply(stream: &mut impl BufRead) -> Result<()> {
+/// Reads one reply, and collects its bulk strings. Fails at the first error in it.
+fn read_reply(stream: &mut impl BufRead, strings: &mut Vec<Vec<u8>>) -> Result<()> {
     let mut line = String::new();
     stream.read_line(&mut line)?;
     match line.trim_end().split_at_checked(1) {
         Some(("+" | ":", _) | ("$", "-1")) => Ok(()),
-        Some(("$", length)) => Ok(stream.read_exact(&mut vec![0; length.parse::<usize>()? + 2])?),
-        Some(("*", count)) => (0..count.parse::<usize>()?).try_for_each(|_| skip_reply(stream)),
+        Some(("$", length)) => {
+            let mut string = vec![0; length.parse()?];
+            stream.read_exact(&mut string)?;
+            strings.push(string);
+            Ok(stream.read_exact(&mut [0; 2])?)
+        }
+        Some(("*", count)) => {
+            (0..count.parse::<usize>()?).try_for_each(|_| read_reply(stream, strings))
+        }
         Some((_, error)) => bail!("{error}"),
         None => bail!("the connection was closed"),
     }
@@ -257,10 +266,12 @@ mod tests {
     #[test]
     fn a_reply_is_read_to_its_end_or_its_first_error() {
         let mut replies = &b"*2\r\n$3\r\n\r\n-\r\n$-1\r\n:1\r\n*2\r\n+OK\r\n-ERR busy\r\n"[..];
-        skip_reply(&mut replies).unwrap();
-        skip_reply(&mut replies).unwrap();
-        assert_eq!(skip_reply(&mut replies).unwrap_err().to_string(), "ERR busy");
-        assert!(skip_reply(&mut replies).is_err());
+        let mut strings = Vec::new();
+        read_reply(&mut replies, &mut strings).unwrap();
+        read_reply(&mut replies, &mut strings).unwrap();
+        assert_eq!(strings, [b"\r\n-"]);
+        assert_eq!(read_reply(&mut replies, &mut strings).unwrap_err().to_string(), "ERR busy");
+        assert!(read_reply(&mut replies, &mut strings).is_err());
     }
 
     #[test]

@@ -41,8 +41,11 @@ pub enum Part {
     Zipfian,
     /// Sick nodes, overload, clean-up and restarts. Runs only if named; see --case.
     Resilience,
-    /// Pipelines, listings, hashes, watches and locks. Runs only if named; see --case.
+    /// Pipelines, listings, watches and locks. Runs only if named; see --case.
     Applications,
+    /// Each feature through each interface, with the worst ratios first. Runs only if named; see
+    /// --feature.
+    Breadth,
 }
 
 impl Part {
@@ -144,10 +147,8 @@ pub enum Case {
     RollingRestart,
     /// Gets on six nodes with equal CPU quotas, of which one leads all hot partitions, before and after a rebalance.
     Rebalance,
-    /// Redis pipelines, beside Redis.
+    /// Redis pipelines under contention and with slow syncs, beside Redis.
     Pipelines,
-    /// Redis commands on a part of a 500 kB value, beside Redis.
-    LargeValues,
     /// A listing of ten keys with empty caches.
     ColdListing,
     /// The cost and the delay of watches, beside etcd.
@@ -158,6 +159,8 @@ pub enum Case {
     Locks,
     /// The CPU time of a start after a clean stop.
     CleanRestart,
+    /// The only case of the part `breadth`.
+    Features,
 }
 
 impl Case {
@@ -197,12 +200,12 @@ impl Case {
             | Self::RollingRestart
             | Self::Rebalance => Part::Resilience,
             Self::Pipelines
-            | Self::LargeValues
             | Self::ColdListing
             | Self::Watches
             | Self::IdempotentPut
             | Self::Locks
             | Self::CleanRestart => Part::Applications,
+            Self::Features => Part::Breadth,
             Self::SlowReads
             | Self::Gets
             | Self::Listing
@@ -258,12 +261,12 @@ impl Case {
             Self::Rebalance => "A rebalance of hot partitions",
             Self::RollingRestart => "A rolling restart, 30 ms between zones",
             Self::Pipelines => "Redis pipelines",
-            Self::LargeValues => "Parts of 500 kB values",
             Self::ColdListing => "A cold listing of ten keys",
             Self::Watches => "Watches",
             Self::IdempotentPut => "CPU time of an idempotent put",
             Self::Locks => "Fifty waiters for a lock",
             Self::CleanRestart => "A clean restart",
+            Self::Features => "Each feature through each interface",
             Self::Transfers => "Transfers between popular accounts",
             Self::Wide => "Transactions of 1,000 keys beside transfers",
         }

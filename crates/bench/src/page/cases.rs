@@ -43,6 +43,11 @@ pub fn applications(results: &Results) -> Option<Study> {
     section(results, Part::Applications, ("applications", "Beyond gets and puts", remark))
 }
 
+pub fn breadth(results: &Results) -> Option<Study> {
+    let remark = "Failures come first, then the worst ratios. Ratios to other rows are per item.";
+    section(results, Part::Breadth, ("breadth", "Breadth", remark))
+}
+
 pub fn zipfian(results: &Results) -> Option<Study> {
     let remark = "Rates count only successful requests; latencies include failed requests.";
     section(results, Part::Zipfian, ("zipfian", "Popular keys", remark))

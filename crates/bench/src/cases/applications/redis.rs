@@ -1,17 +1,17 @@
-//! The cases `pipelines` and `large-values`: Redis commands on three nodes, and on one Redis server that
-//! syncs every write.
+//! The case `pipelines`: pipelined `SET`s under contention and with slow syncs, on three nodes and on one
+//! Redis server that syncs every write.
 
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use loadgen::{Distribution, Kind, Plan};
+use loadgen::{Distribution, Plan};
 
 use crate::cases::cpu::start;
 use crate::cases::shim::Shim;
 use crate::cases::{Run, median};
-use crate::cluster::{Cluster, ClusterConfig, System, metric};
+use crate::cluster::{Cluster, ClusterConfig, System};
 use crate::redis::Connection;
 use crate::session::Load;
 
@@ -28,28 +28,27 @@ struct Pipelines {
     name: &'static str,
     connections: usize,
     length: u64,
-    read_share: f64,
     distribution: Distribution,
     sync_delay: Duration,
 }
 
-const SETS: Pipelines = Pipelines {
-    name: "500 SETs",
-    connections: 1,
-    length: 500,
-    read_share: 0.0,
-    distribution: Distribution::Uniform,
+const CONTENDED: Pipelines = Pipelines {
+    name: "20 clients, 16 zipfian SETs",
+    connections: 20,
+    length: 16,
+    distribution: Distribution::Zipf,
     sync_delay: Duration::ZERO,
 };
-const CONTENDED: Pipelines =
-    Pipelines { connections: 20, distribution: Distribution::Zipf, ..SETS };
-const LOADS: [Pipelines; 6] = [
-    Pipelines { name: "2 SETs", length: 2, ..SETS },
-    Pipelines { name: "20 clients, 16 zipfian SETs", length: 16, ..CONTENDED },
+const LOADS: [Pipelines; 3] = [
+    CONTENDED,
     Pipelines { name: "20 clients, 100 zipfian SETs", length: 100, ..CONTENDED },
-    SETS,
-    Pipelines { name: "500 SETs, 5 ms syncs", sync_delay: Duration::from_millis(5), ..SETS },
-    Pipelines { name: "1,000 GETs", length: 1000, read_share: 1.0, ..SETS },
+    Pipelines {
+        name: "500 SETs, 5 ms syncs",
+        connections: 1,
+        length: 500,
+        distribution: Distribution::Uniform,
+        sync_delay: Duration::from_millis(5),
+    },
 ];
 
 pub fn pipelines(run: &mut Run, baseline: Option<&Path>) -> Result<()> {
@@ -73,46 +72,6 @@ pub fn pipelines(run: &mut Run, baseline: Option<&Path>) -> Result<()> {
                 &format!("{}: {}", load.name, server.name),
                 median(rates, 0, "per second").1,
             );
-        }
-    }
-    Ok(())
-}
-
-pub fn large_values(run: &mut Run, baseline: Option<&Path>) -> Result<()> {
-    // Each node leads some of the keys.
-    const KEYS: usize = 12;
-    const CALLS: usize = 10 * KEYS;
-
-    let servers = start_servers(run, &run.session.config, baseline)?;
-    let fields: String = (0..10_000).map(|field| format!(" f{field} {field:040}")).collect();
-    for server in &servers {
-        let mut connection = Connection::new(server.port);
-        for key in 0..KEYS {
-            connection.call(&words(&format!("HSET hash{key}{fields}")))?;
-            connection.call(&words(&format!("SET string{key} {}", "v".repeat(500_000))))?;
-        }
-    }
-
-    for pattern in
-        ["HGET hash# f7", "TTL hash#", "EXISTS hash#", "STRLEN string#", "HSET hash# f7 @"]
-    {
-        for server in &servers {
-            run.session.settle(&server.cluster)?;
-            let mut connection = Connection::new(server.port);
-            let bytes_before = peer_bytes(&server.cluster);
-
-            let began = Instant::now();
-            for call in 0..CALLS {
-                let line = pattern.replace('#', &(call % KEYS).to_string());
-                connection.call(&words(&line.replace('@', &call.to_string())))?;
-            }
-            let mut text = format!("{:.0?}", began.elapsed() / CALLS as u32);
-
-            if let Some((before, after)) = bytes_before.zip(peer_bytes(&server.cluster)) {
-                text += &format!(", {:.0} bytes between nodes", (after - before) / CALLS as f64);
-            }
-            let (command, _) = pattern.split_once(' ').expect("every command has a key");
-            run.record(&format!("{command}: {}", server.name), text);
         }
     }
     Ok(())
@@ -150,10 +109,8 @@ fn start_servers(
 impl Pipelines {
     /// Returns the commands per second.
     fn rate(self, port: u16, length: Duration) -> Result<f64> {
-        let load = Load {
-            distribution: self.distribution,
-            ..Load::small(self.name, self.read_share, 1, 100_000)
-        };
+        let load =
+            Load { distribution: self.distribution, ..Load::small(self.name, 0.0, 1, 100_000) };
         let plan = &*load.plan(0);
 
         let began = Instant::now();
@@ -189,23 +146,5 @@ fn command(plan: &Plan, index: u64) -> Command {
     let mut key = Vec::new();
     plan.write_key(operation.key, &mut key);
 
-    match operation.kind {
-        Kind::Get => vec![b"GET".to_vec(), key],
-        Kind::Put => vec![b"SET".to_vec(), key, plan.value(index).to_vec()],
-    }
-}
-
-fn words(line: &str) -> Command {
-    line.split(' ').map(Vec::from).collect()
-}
-
-fn peer_bytes(cluster: &Cluster) -> Option<f64> {
-    if cluster.system != System::Ringkv {
-        return None;
-    }
-    cluster
-        .addresses()
-        .iter()
-        .map(|address| metric(address, "ringkv_peer_received_bytes_total"))
-        .sum()
+    vec![b"SET".to_vec(), key, plan.value(index).to_vec()]
 }

@@ -1,7 +1,5 @@
 //! The case `watches`: what a watcher costs unrelated writes, and how late a follower delivers a change.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -10,7 +8,7 @@ use anyhow::{Result, ensure};
 use crate::cases::cpu::measure;
 use crate::cases::{Run, median};
 use crate::cluster::{Cluster, System};
-use crate::http::{TIMEOUT, request};
+use crate::http::{Stream, request};
 use crate::session::Load;
 
 const CHANGES: usize = 40;
@@ -55,8 +53,8 @@ fn follower_lags(run: &Run, system: System) -> Result<Vec<f64>> {
         _ => ("PUT", "/v1/kv/watched", "event: put"),
     };
 
-    let receive = move |mut watch| -> Result<Vec<Instant>> {
-        (0..CHANGES).map(|_| read_until(&mut watch, event)).collect()
+    let receive = move |mut watch: Stream| -> Result<Vec<Instant>> {
+        (0..CHANGES).map(|_| watch.read_until(event, 1).map(|_| Instant::now())).collect()
     };
     let watches = watch_on_each_node(&cluster)?.into_iter();
     let watchers: Vec<_> = watches.map(|watch| thread::spawn(move || receive(watch))).collect();
@@ -77,32 +75,16 @@ fn follower_lags(run: &Run, system: System) -> Result<Vec<f64>> {
     Ok((0..CHANGES).filter_map(lag).collect())
 }
 
-fn watch_on_each_node(cluster: &Cluster) -> Result<Vec<BufReader<TcpStream>>> {
+fn watch_on_each_node(cluster: &Cluster) -> Result<Vec<Stream>> {
     let (path, body, confirmation) = match cluster.system {
         System::Etcd => ("/v3/watch", format!(r#"{{"create_request":{ETCD_KEY}}}"#), "created"),
         _ => ("/v1/watch?prefix=watched", String::new(), "event: progress"),
     };
 
     let open = |address: &String| {
-        let mut socket = TcpStream::connect(address)?;
-        socket.set_read_timeout(Some(TIMEOUT))?;
-        let head =
-            format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nContent-Length: {}", body.len());
-        socket.write_all(format!("{head}\r\n\r\n{body}").as_bytes())?;
-
-        let mut watch = BufReader::new(socket);
-        read_until(&mut watch, confirmation)?;
+        let mut watch = Stream::open(address, path, &body)?;
+        watch.read_until(confirmation, 1)?;
         Ok(watch)
     };
     cluster.addresses().iter().map(open).collect()
-}
-
-/// Returns when a line with this text has arrived.
-fn read_until(watch: &mut BufReader<TcpStream>, text: &str) -> Result<Instant> {
-    let mut line = String::new();
-    while !line.contains(text) {
-        line.clear();
-        ensure!(watch.read_line(&mut line)? > 0, "the watch has ended");
-    }
-    Ok(Instant::now())
 }
