@@ -4,9 +4,9 @@
 //! With a [`Priority`], every attempt prepares all participants in parallel and waits for their locks.
 //! The leaders [wound](TransactionCommand::wounds) younger holders, so transactions cannot deadlock.
 //!
-//! Below feature level 16, the first attempt does not wait. After a conflict, the next attempts prepare
-//! the participants one by one in ascending order, and wait. The home is the highest partition, so
-//! these waits have no cycle either.
+//! A node always sets a priority. Only tests omit it, to produce the commands and locks that old logs
+//! and stores still have. The first attempt then does not wait, and later attempts prepare the
+//! participants one by one in ascending order.
 //!
 //! The coordinator may abort an attempt on its own only while no commit can take effect: before it
 //! has sent one, or after a definite rejection. If a commit is unanswered, only the home decides, except
