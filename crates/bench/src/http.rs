@@ -53,7 +53,8 @@ impl Connection {
     }
 }
 
-/// The response to a `POST` that does not end, such as a watch.
+/// The response to a `POST` that does not end, such as a watch. It uses HTTP/1.0, so that no chunk
+/// header splits a line.
 pub struct Stream(BufReader<TcpStream>);
 
 impl Stream {
@@ -62,7 +63,7 @@ impl Stream {
         socket.set_read_timeout(Some(TIMEOUT))?;
 
         let head =
-            format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nContent-Length: {}", body.len());
+            format!("POST {path} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {}", body.len());
         socket.write_all(format!("{head}\r\n\r\n{body}").as_bytes())?;
         Ok(Self(BufReader::new(socket)))
     }
