@@ -3,9 +3,10 @@
 //! mlua raises the error of a Rust function as userdata. A script never sees the userdata: it gets
 //! a string or a table.
 
-use mlua::{Error, Lua, Result, Value};
+use mlua::{Error, Function, Lua, Result, Value};
 
 use crate::budget::{self, Limit};
+use crate::missing::{self, Missing};
 
 /// The chunk name of every script.
 pub(crate) const SCRIPT_NAME: &str = "@user_script";
@@ -16,10 +17,15 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// How many stack frames are searched for the script's own code.
 const FRAMES_MAX: usize = 8;
 
-/// An error reply raised by `redis.call`. Its first word is the error code.
+/// An error reply raised by the `redis` library.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct CommandError(pub(crate) String);
+#[error("{text}")]
+pub(crate) struct CommandError {
+    /// The error code and message.
+    pub(crate) text: String,
+    /// Whether a command has returned the error.
+    pub(crate) is_from_host: bool,
+}
 
 /// Adds the script's position to the error of a library function, as Lua does.
 pub(crate) fn locate(lua: &Lua, error: Error) -> Error {
@@ -35,10 +41,14 @@ pub(crate) fn caught(lua: &Lua, (error, wants_text): (Value, bool)) -> Result<Va
         return Err(Limit::Memory.exceeded(lua));
     }
     budget::charge(lua, 0)?;
+    if !is_from_host(&error) {
+        missing::note_error(lua);
+    }
+
     let string = |text: &[u8]| lua.create_string(text).map(Value::String);
     match &error {
         Value::Error(error) => match root(error).downcast_ref() {
-            Some(CommandError(text)) if !wants_text => {
+            Some(CommandError { text, .. }) if !wants_text => {
                 lua.create_table_from([("err", text.as_str())]).map(Value::Table)
             }
             _ => string(message(error).as_bytes()),
@@ -58,6 +68,8 @@ pub(crate) struct Uncaught {
     pub(crate) text: String,
     /// The script's line, or `None` if the script ended in a tail call.
     pub(crate) line: Option<usize>,
+    /// Whether `redis.call` has raised the error of its command.
+    pub(crate) is_from_host: bool,
 }
 
 impl Uncaught {
@@ -83,8 +95,29 @@ impl Uncaught {
             },
             other => format!("ERR {}", other.to_string().unwrap_or_default()),
         };
-        Self { text, line }
+        Self { text, line, is_from_host: is_from_host(error) }
     }
+}
+
+/// Records an uncaught error, unless the script has raised it by calling `raise`, which is Lua's
+/// `error`. Call it from the error handler.
+pub(crate) fn note_unless_deliberate(lua: &Lua, raise: &Function) {
+    if Missing::of(lua) != Missing::LookedUp {
+        return;
+    }
+
+    // Level 0 is the handler.
+    let is_deliberate = lua.inspect_stack(1, |frame| frame.function() == *raise);
+    let is_in_script =
+        lua.inspect_stack(2, |frame| frame.source().source.as_deref() == Some(SCRIPT_NAME));
+    if is_deliberate != Some(true) || is_in_script != Some(true) {
+        missing::note_error(lua);
+    }
+}
+
+fn is_from_host(error: &Value) -> bool {
+    let Value::Error(error) = error else { return false };
+    root(error).downcast_ref::<CommandError>().is_some_and(|error| error.is_from_host)
 }
 
 /// Whether an error is, or was caused by, a failed allocation.

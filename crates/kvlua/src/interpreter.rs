@@ -5,12 +5,13 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvredis::Reply;
-use kvredis::script::{Halt, Host, Interpreter, Script, ScriptId};
+use kvredis::script::{Ending, ErrorSource, Halt, Host, Interpreter, Script, ScriptId};
 use mlua::chunk::ChunkMode;
 use mlua::{Function, HookTriggers, LuaOptions, StdLib, Table, Value, VmState};
 
 use crate::budget::{self, HOOK_INSTRUCTIONS, Limit, MEMORY_BYTES_MAX};
 use crate::failure::{self, SANDBOX_NAME, SCRIPT_NAME, Uncaught};
+use crate::missing::Missing;
 use crate::{convert, library};
 
 /// The maximum number of cached compiled scripts. Each takes one of mlua's 8,000 references.
@@ -20,14 +21,6 @@ const CACHE_BYTES_MAX: usize = 2 << 20;
 /// Garbage beyond this size is collected after a run, so that it does not raise the next run's
 /// memory limit.
 const GARBAGE_BYTES_MAX: usize = 1 << 20;
-/// How a script fails if it uses a function that only Redis or Valkey has. Stubs would mislead the scripts
-/// that test for these functions.
-const MISSING_FUNCTION_ERRORS: [&str; 4] = [
-    "attempt to call field 'new' (a nil value)",
-    "attempt to call field 'acl_check_cmd' (a nil value)",
-    "attempt to call field 'dump' (a nil value)",
-    "nonexistent global variable 'os'",
-];
 /// Exceeds the number of references that the cache and the deepest conversion hold together.
 const REFERENCES_RESERVED: usize = 3072;
 
@@ -72,7 +65,9 @@ impl Lua {
         let (globals, environment) = sandbox.call((library::functions(&state)?, &host_slot))?;
 
         // The handler must not fail, or Lua would call it again for its own error.
-        let error_handler = state.create_function(|lua, error: Value| {
+        let raise: Function = state.globals().raw_get("error")?;
+        let error_handler = state.create_function(move |lua, error: Value| {
+            failure::note_unless_deliberate(lua, &raise);
             lua.set_app_data(Uncaught::new(lua, &error));
             Ok(())
         })?;
@@ -139,28 +134,39 @@ impl Lua {
         self.globals.raw_set("ARGV", convert::strings(&self.state, arguments)?)
     }
 
-    fn execute(&self, id: ScriptId, code: &Function, host: &mut Host<'_>) -> mlua::Result<Reply> {
+    fn execute(&self, id: ScriptId, code: &Function, host: &mut Host<'_>) -> mlua::Result<Ending> {
+        let mut last_error = None;
         let (is_ok, result): (bool, Value) = self.state.scope(|scope| {
-            let call =
-                scope.create_function_mut(|lua, call| library::redis::call(lua, host, call))?;
+            let call = scope.create_function_mut(|lua, call| {
+                library::redis::call(lua, host, &mut last_error, call)
+            })?;
             self.host_slot.raw_seti(1, call)?;
             self.xpcall.call((code, &self.error_handler))
         })?;
+
         if is_ok {
-            return convert::to_reply(&self.state, &result, library::redis::protocol(&self.state));
+            let protocol = library::redis::protocol(&self.state);
+            let reply = convert::to_reply(&self.state, &result, protocol)?;
+            // Tables are compared by identity.
+            return Ok(self.ending(reply, last_error == Some(result)));
         }
+
         // Lua does not call the handler if an allocation fails.
         let handled = self.state.remove_app_data().filter(|_| result.is_nil());
-        let Uncaught { text, line } =
+        let Uncaught { text, line, is_from_host } =
             handled.unwrap_or_else(|| Uncaught::new(&self.state, &result));
         let line = line.map(|line| format!(":{line}")).unwrap_or_default();
         let error = Reply::Error(format!("{text} script: {id}, on {SCRIPT_NAME}{line}."));
+        Ok(self.ending(error, is_from_host))
+    }
 
-        // Redis would have continued, so the application cannot expect the writes up to this point.
-        if MISSING_FUNCTION_ERRORS.iter().any(|it| text.ends_with(it)) {
-            return Err(budget::halt(&self.state, Halt(error)));
-        }
-        Ok(error)
+    fn ending(&self, reply: Reply, is_from_host: bool) -> Ending {
+        let source = match Missing::of(&self.state) {
+            _ if is_from_host => ErrorSource::Command,
+            Missing::Failed => ErrorSource::MissingFunction,
+            Missing::Unused | Missing::LookedUp => ErrorSource::Script,
+        };
+        Ending { reply, source }
     }
 
     /// Releases the memory that a run or a compilation has left behind.
@@ -202,12 +208,12 @@ impl Interpreter for Lua {
         keys: &[Bytes],
         arguments: &[Bytes],
         host: &mut Host<'_>,
-    ) -> Result<Reply, Halt> {
+    ) -> Result<Ending, Halt> {
         let reply = match self.function(script) {
             Ok(code) => {
                 self.prepare(keys, arguments).and_then(|()| self.execute(script.id(), &code, host))
             }
-            Err(reply) => Ok(reply),
+            Err(reply) => Ok(Ending { reply, source: ErrorSource::Script }),
         };
         let cleaned = self.clean_up();
         if let Some(halt) = budget::take_halt(&self.state) {

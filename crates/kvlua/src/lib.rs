@@ -16,6 +16,7 @@ mod convert;
 mod failure;
 mod interpreter;
 mod library;
+mod missing;
 mod value;
 
 pub use budget::{

@@ -17,6 +17,7 @@ use mlua::{FromLuaMulti, IntoLua, IntoLuaMulti, Lua, Result, Table};
 
 use crate::budget::{self, HOOK_INSTRUCTIONS};
 use crate::failure;
+use crate::missing::{self, Missing};
 
 /// Returns a table of all libraries by name. The `sandbox` library is hidden from scripts.
 pub(crate) fn functions(lua: &Lua) -> Result<Table> {
@@ -29,6 +30,12 @@ pub(crate) fn functions(lua: &Lua) -> Result<Table> {
     let sandbox = library("sandbox")?;
     sandbox.constant("HOOK_INSTRUCTIONS", HOOK_INSTRUCTIONS)?;
     sandbox.constant("SCRIPT_BYTES_MAX", SCRIPT_BYTES_MAX)?;
+    sandbox.constant("MISSING", missing::names(lua)?)?;
+    sandbox.function("note_missing", |lua, raises: bool| {
+        let state = if raises { Missing::Failed } else { Missing::LookedUp };
+        state.note(lua);
+        Ok(())
+    })?;
     sandbox.function("caught", failure::caught)?;
     sandbox
         .function("charge", |lua, instructions: f64| budget::charge(lua, instructions as u64))?;
@@ -45,6 +52,7 @@ pub(crate) fn functions(lua: &Lua) -> Result<Table> {
 /// Restores everything that a script can configure.
 pub(crate) fn reset(lua: &Lua) {
     json::reset(lua);
+    missing::reset(lua);
     random::reset(lua);
     redis::reset(lua);
 }

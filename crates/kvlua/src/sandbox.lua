@@ -7,7 +7,7 @@
 -- Lua names a function in an error message after the variable that holds it, so the originals keep their names.
 
 local native, host_slot = ...
-local caught, charge = native.sandbox.caught, native.sandbox.charge
+local caught, charge, note_missing = native.sandbox.caught, native.sandbox.charge, native.sandbox.note_missing
 local error, next, pairs, pcall, rawget, rawset = error, next, pairs, pcall, rawget, rawset
 local select, setfenv, setmetatable, tonumber, type = select, setfenv, setmetatable, tonumber, type
 local collectgarbage, loadstring, unpack = collectgarbage, loadstring, unpack
@@ -50,6 +50,14 @@ local function view(content, metatable_view)
 end
 local hidden_metatable = view({})
 
+-- `missing` maps a library to the set of its names that only Redis has.
+
+local missing = {}
+local function note_lookup(library, name, raises)
+  local names = missing[library]
+  if names and names[name] then note_missing(raises) end
+end
+
 local globals = pick(_G, "_VERSION assert error getmetatable ipairs rawequal select tonumber tostring type")
 local environment = view(globals, hidden_metatable)
 globals._G = environment
@@ -60,7 +68,10 @@ function globals.pairs(t)
   if contents[t] then return view_next, t, nil end
   return pairs(t)
 end
-function globals.rawget(t, key) return rawget(contents[t] or t, key) end
+function globals.rawget(t, key)
+  if contents[t] then note_lookup(contents[t], key, false) end
+  return rawget(contents[t] or t, key)
+end
 function globals.rawset(t, ...)
   if contents[t] then reject() end
   return rawset(t, ...)
@@ -305,8 +316,16 @@ local string_metatable = getmetatable("")
 string_metatable.__index = strings
 string_metatable.__metatable = view({ __index = globals.string }, hidden_metatable)
 
+for library_name, names in pairs(native.sandbox.MISSING) do
+  local library = contents[globals[library_name]]
+  missing[library] = {}
+  for name in string.gmatch(names, "%S+") do missing[library][name] = true end
+  setmetatable(library, { __index = function(_, name) note_lookup(library, name, false) end })
+end
+
 setmetatable(globals, {
   __index = function(_, name)
+    note_lookup(globals, name, true)
     if type(name) ~= "string" then name = type(name) end
     error("Script attempted to access nonexistent global variable '" .. name .. "'", 2)
   end,

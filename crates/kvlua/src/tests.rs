@@ -2,7 +2,7 @@ use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use kvredis::script::{Halt, Interpreter, Script};
+use kvredis::script::{ErrorSource, Halt, Interpreter, Script};
 use kvredis::{Protocol, Reply};
 use test_clock::TestClock;
 
@@ -25,7 +25,8 @@ fn host(words: &[Bytes]) -> Result<Reply, Halt> {
 }
 
 fn run(lua: &mut Lua, code: &str) -> Result<Reply, Halt> {
-    lua.run(&script(code), &["key".into()], &["argument".into()], &mut host)
+    let ending = lua.run(&script(code), &["key".into()], &["argument".into()], &mut host)?;
+    Ok(ending.reply)
 }
 
 fn written(reply: &Reply, protocol: Protocol) -> String {
@@ -99,7 +100,7 @@ fn command_replies_follow_the_protocol_that_the_script_selects() {
     let mut lua = Lua::new().unwrap();
     let mut relay = |code| {
         let reply = lua.run(&script(code), &[], &[], &mut |_| Ok(reply.clone()));
-        written(&reply.unwrap(), Protocol::Resp3)
+        written(&reply.unwrap().reply, Protocol::Resp3)
     };
     let resp3 = "*6|%1|$1|k|:1|~1|$1|m|,1.5|(12|=5|txt:t|#f|";
     assert_eq!(relay("redis.setresp(3) return redis.call('x')"), resp3);
@@ -130,11 +131,67 @@ fn dangerous_functions_are_absent() {
     check(&["return string.dump or ('').dump"], &["Ok(Null)"]);
 }
 
+/// Checks that each script ends with an error from this source. All share one interpreter.
+fn check_source(scripts: &[&str], expected: ErrorSource) {
+    let mut lua = Lua::new().unwrap();
+    for code in scripts {
+        assert_eq!(run(&mut lua, "pcall(cjson.new)"), Ok(Reply::Null));
+        let ending = lua.run(&script(code), &[], &[], &mut host).unwrap();
+
+        assert!(ending.reply.is_error(), "{code}: {ending:?}");
+        assert_eq!(ending.source, expected, "{code}");
+    }
+}
+
 #[test]
-fn only_a_function_that_redis_has_halts_the_run_if_it_is_missing() {
-    let calls = ["cjson.new()", "redis.acl_check_cmd('get')", "string.dump(type)", "os.clock()"];
-    check(&calls, &["Err(Halt("]);
-    check(&["cjson.other()", "io.read()", "pcall(cjson.new) error('own')"], &["Ok(Error("]);
+fn any_use_of_a_function_that_only_redis_has_is_reported() {
+    let scripts = [
+        "cjson.new()",
+        "return cjson.new()",
+        "local create = cjson.new create()",
+        "local name = 'new' cjson[name]()",
+        "rawget(cjson, 'new')()",
+        "assert(cjson.new)",
+        "server.acl_check_cmd('get')",
+        "return server.SERVER_NAME .. ''",
+        "redis.call('echo', server.SERVER_NAME)",
+        "string.dump(type)",
+        "('a'):dump()",
+        "os.clock()",
+        "setfenv(1, {})",
+        "loadstring('cjson.new()')()",
+        "coroutine.wrap(function() cjson.new() end)()",
+        "local _, text = pcall(cjson.new) error('failed: ' .. text .. '!')",
+        "local _, text = pcall(function() return os.clock() end) return {err = text}",
+    ];
+    check_source(&scripts, ErrorSource::MissingFunction);
+}
+
+#[test]
+fn other_errors_are_the_scripts_own_whatever_their_text() {
+    let scripts = [
+        "cjson.other()",
+        "io.read()",
+        "local class = {} class.new()",
+        "error(\"nonexistent global variable 'os'\")",
+        "if cjson.new then cjson.new() end error('own')",
+        "if not rawget(_G, 'os') then return redis.error_reply('own') end",
+        "return {err = redis.pcall('nope').err}",
+        "local first = redis.pcall('nope') redis.pcall('nope') return first",
+        "redis.call('echo', {})",
+    ];
+    check_source(&scripts, ErrorSource::Script);
+}
+
+#[test]
+fn an_error_that_a_script_passes_on_is_its_commands() {
+    let scripts = [
+        "redis.call('nope')",
+        "return redis.pcall('nope')",
+        "local failed = redis.pcall('nope') redis.call('ping') return failed",
+        "pcall(cjson.new) redis.call('nope')",
+    ];
+    check_source(&scripts, ErrorSource::Command);
 }
 
 #[test]

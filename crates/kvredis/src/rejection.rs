@@ -8,20 +8,24 @@ use crate::table::name_of;
 
 /// The commands of Redis and Valkey that ringkv does not support, and that their scripts can call. Names
 /// that are in neither list are counted together, because a client can send any text.
-const UNSUPPORTED: &str = "asking bitcount bitfield bitfield_ro bitop bitpos blmove blmpop blpop \
-    brpop brpoplpush bzmpop bzpopmax bzpopmin delex digest dump geoadd geodist geohash geopos \
-    georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore getbit \
-    hexpire hexpireat hexpiretime hgetdel hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl \
-    hsetex httl lastsave lcs lindex linsert llen lmove lmpop lolwut lpop lpos lpush lpushx lrange \
-    lrem lset ltrim memory migrate move msetex object pfadd pfcount pfmerge publish pubsub \
-    randomkey readwrite restore rpop rpoplpush rpush rpushx sadd scard sdiff sdiffstore sentinel \
-    setbit sinter sintercard sinterstore sismember slowlog smembers smismember smove sort sort_ro \
-    spop spublish srandmember srem sscan sunion sunionstore swapdb wait waitaof xack xackdel xadd \
-    xautoclaim xclaim xdel xdelex xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange \
-    xsetid xtrim zadd zcard zcount zdiff zdiffstore zincrby zinter zintercard zinterstore \
-    zlexcount zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex zrangebyscore \
-    zrangestore zrank zrem zremrangebylex zremrangebyrank zremrangebyscore zrevrange \
-    zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion zunionstore";
+const UNSUPPORTED: &str = "arcount ardel ardelrange arget argetrange argrep arinfo arinsert \
+    arlastitems arlen armget armset arnext arop arring arscan arseek arset asking bitcount \
+    bitfield bitfield_ro bitop bitpos blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax \
+    bzpopmin commandlog delex digest dump geoadd geodist geohash geopos georadius georadius_ro \
+    georadiusbymember georadiusbymember_ro geosearch geosearchstore getbit hexpire hexpireat \
+    hexpiretime hgetdel hgetex hotkeys hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex \
+    httl increx lastsave lcs lindex linsert llen lmove lmpop lolwut lpop lpos lpush lpushx lrange \
+    lrem lset ltrim memory migrate move msetex object pfadd pfcount pfdebug pfmerge pfselftest \
+    publish pubsub randomkey readwrite restore restore-asking rpop rpoplpush rpush rpushx sadd \
+    scard sdiff sdiffstore sentinel setbit sinter sintercard sinterstore sismember slowlog \
+    smembers smismember smove sort sort_ro spop spublish srandmember srem sscan sunion \
+    sunionstore swapdb trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember \
+    vrange vrem vsetattr vsim wait waitaof xack xackdel xadd xautoclaim xcfgset xclaim xdel \
+    xdelex xgroup xidmprecord xinfo xlen xnack xpending xrange xread xreadgroup xrevrange xsetid \
+    xtrim zadd zcard zcount zdiff zdiffstore zincrby zinter zintercard zinterstore zlexcount \
+    zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex zrangebyscore zrangestore zrank \
+    zrem zremrangebylex zremrangebyrank zremrangebyscore zrevrange zrevrangebylex \
+    zrevrangebyscore zrevrank zscan zscore zunion zunionstore";
 
 /// The unsupported commands that Redis does not allow in scripts either.
 const UNSUPPORTED_NOSCRIPT: &str = "acl bgrewriteaof bgsave debug failover fcall fcall_ro function \
@@ -43,9 +47,19 @@ fn find(names: &'static str, word: &[u8]) -> Option<&'static str> {
     names.split(' ').find(|name| name.as_bytes().eq_ignore_ascii_case(word))
 }
 
-/// Returns the error for a script's call of a command that Redis would execute, but ringkv lacks.
+/// Returns the error for a script's call of a command that Redis would execute, but ringkv lacks. That
+/// includes the commands of modules, such as `JSON.GET`, whose names have a dot.
 pub(crate) fn missing_in_script(word: &[u8]) -> Option<Reply> {
-    let name = find(UNSUPPORTED, word)?.to_ascii_uppercase();
+    const NAME_BYTES_MAX: usize = 64;
+
+    let is_of_module = word.contains(&b'.')
+        && word.len() <= NAME_BYTES_MAX
+        && word.iter().all(u8::is_ascii_graphic);
+    if !is_of_module && find(UNSUPPORTED, word).is_none() {
+        return None;
+    }
+
+    let name = String::from_utf8_lossy(word).to_ascii_uppercase();
     Some(Reply::error(format_args!(
         "Unknown Redis command called from script: {name} is not supported"
     )))

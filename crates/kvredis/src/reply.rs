@@ -96,11 +96,6 @@ impl Reply {
         Self::Error(format!("OOM {cause}; nothing was changed"))
     }
 
-    /// Returns whether [`Reply::unsupported`] has created this reply.
-    pub(crate) fn is_unsupported(&self) -> bool {
-        matches!(self, Self::Error(text) if text.starts_with("ERR not supported: "))
-    }
-
     /// Creates the error for a failure of the cluster.
     #[must_use]
     pub fn failure(kind: FailureKind, cause: impl Into<String>) -> Self {

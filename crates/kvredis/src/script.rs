@@ -131,6 +131,24 @@ pub fn no_script() -> Reply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Halt(pub Reply);
 
+/// How a script has ended by itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ending {
+    pub reply: Reply,
+    /// Where the reply comes from, if it is an error.
+    pub source: ErrorSource,
+}
+
+/// Where the error of a script comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErrorSource {
+    /// The script has passed on the error of the last command that failed.
+    Command,
+    /// The script has failed after using a function that Redis has and the interpreter lacks.
+    MissingFunction,
+    Script,
+}
+
 /// Executes the commands of a running script. An ordinary error is a [`Reply::Error`].
 pub type Host<'a> = dyn FnMut(&[Bytes]) -> Result<Reply, Halt> + 'a;
 
@@ -143,7 +161,7 @@ pub trait Interpreter {
     fn compile(&mut self, script: &Script) -> Result<(), Reply>;
 
     /// Runs a script with these `KEYS` and `ARGV`. An error that the script raises or returns is a
-    /// [`Reply::Error`], and earlier writes are kept, as in Redis.
+    /// [`Reply::Error`].
     ///
     /// # Errors
     /// The script exceeded a limit, or `host` halted it.
@@ -153,5 +171,5 @@ pub trait Interpreter {
         keys: &[Bytes],
         arguments: &[Bytes],
         host: &mut Host<'_>,
-    ) -> Result<Reply, Halt>;
+    ) -> Result<Ending, Halt>;
 }

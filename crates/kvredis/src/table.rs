@@ -8,6 +8,8 @@ mod keyspace;
 mod session;
 mod transactions;
 
+use std::cell::Cell;
+
 use bytes::Bytes;
 
 use crate::call::Call;
@@ -170,6 +172,17 @@ struct Arguments<'a> {
     /// All words, the name included.
     words: &'a [Bytes],
     origin: Origin,
+    /// Whether the parser has rejected a form of the command that Redis accepts.
+    is_unsupported: Cell<bool>,
+}
+
+/// Why a request is not executed, with the error reply.
+#[derive(Debug)]
+pub(crate) enum ParseError {
+    /// Redis would reject the request too.
+    Invalid(Reply),
+    /// Redis would execute the request.
+    Unsupported(Reply),
 }
 
 /// The time and database in which a request is executed.
@@ -206,6 +219,12 @@ impl Arguments<'_> {
 
     fn float(&self, position: usize) -> Result<Float, Reply> {
         Float::parse(&self.words[position]).ok_or_else(|| Reply::error(strings::NOT_A_FLOAT))
+    }
+
+    /// Rejects a form of the command that Redis accepts.
+    fn unsupported<T>(&self, error: Reply) -> Result<T, Reply> {
+        self.is_unsupported.set(true);
+        Err(error)
     }
 
     /// Returns the arity error, for argument counts that the table's arity cannot express.
@@ -251,6 +270,7 @@ fn row(name: &[u8]) -> Option<&'static Row> {
 pub fn parse(request: &[Bytes], origin: Origin) -> Result<Call, Reply> {
     let (row, subcommand) = look_up(request).map_err(|mismatch| mismatch.reply(request))?;
     row.call(subcommand, request, origin)
+        .map_err(|(ParseError::Invalid(error) | ParseError::Unsupported(error))| error)
 }
 
 /// Like [`parse`], for a command that a script calls. As in Redis, the command's flags decide
@@ -259,24 +279,27 @@ pub(crate) fn parse_in_script(
     request: &[Bytes],
     origin: Origin,
     is_read_only: bool,
-) -> Result<Call, Reply> {
+) -> Result<Call, ParseError> {
+    let invalid = |text: &str| ParseError::Invalid(Reply::error(text));
+    let unknown = || invalid("Unknown Redis command called from script");
+
     let (row, subcommand) = look_up(request).map_err(|mismatch| match mismatch {
+        Mismatch::Command => {
+            let missing = request.first().and_then(|name| rejection::missing_in_script(name));
+            missing.map_or_else(unknown, ParseError::Unsupported)
+        }
         // Redis has many more subcommands of these.
         Mismatch::Subcommand(row) if matches!(row.name, "cluster" | "command") => {
-            rejection::missing_subcommand_in_script(row.name)
+            ParseError::Unsupported(rejection::missing_subcommand_in_script(row.name))
         }
-        Mismatch::Command | Mismatch::Subcommand(_) => {
-            Reply::error("Unknown Redis command called from script")
-        }
-        Mismatch::Arity(_) => {
-            Reply::error("Wrong number of args calling Redis command from script")
-        }
+        Mismatch::Subcommand(_) => unknown(),
+        Mismatch::Arity(_) => invalid("Wrong number of args calling Redis command from script"),
     })?;
     if row.has_flag("noscript") {
-        return Err(Reply::error("This Redis command is not allowed from script"));
+        return Err(invalid("This Redis command is not allowed from script"));
     }
     if is_read_only && row.has_flag("write") {
-        return Err(Reply::error("Write commands are not allowed from read-only scripts."));
+        return Err(invalid("Write commands are not allowed from read-only scripts."));
     }
     row.call(subcommand, request, origin)
 }
@@ -323,9 +346,15 @@ impl Row {
         subcommand: &'static str,
         words: &[Bytes],
         origin: Origin,
-    ) -> Result<Call, Reply> {
-        let call = (self.parse)(&Arguments { name: self.name, subcommand, words, origin })?;
-        Ok(invalid_keys::treat_as_missing(call))
+    ) -> Result<Call, ParseError> {
+        let is_unsupported = Cell::new(false);
+        let arguments = Arguments { name: self.name, subcommand, words, origin, is_unsupported };
+
+        match (self.parse)(&arguments) {
+            Ok(call) => Ok(invalid_keys::treat_as_missing(call)),
+            Err(error) if arguments.is_unsupported.get() => Err(ParseError::Unsupported(error)),
+            Err(error) => Err(ParseError::Invalid(error)),
+        }
     }
 
     fn has_flag(&self, flag: &str) -> bool {

@@ -8,7 +8,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use kvlua::{Lua, MEMORY_BYTES_MAX};
 use kvredis::Reply;
-use kvredis::script::{Halt, Host, Interpreter, Script, ScriptId};
+use kvredis::script::{Ending, Halt, Host, Interpreter, Script, ScriptId};
 use parking_lot::Mutex;
 use placement::PartitionId;
 use quick_cache::Weighter;
@@ -176,7 +176,7 @@ impl Interpreter for PooledInterpreter {
         keys: &[Bytes],
         arguments: &[Bytes],
         host: &mut Host<'_>,
-    ) -> Result<Reply, Halt> {
+    ) -> Result<Ending, Halt> {
         let bytes_max = self.memory_bytes_max;
         let deadline = self.deadline;
         let lua = self.lua().map_err(Halt)?;

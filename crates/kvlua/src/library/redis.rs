@@ -91,25 +91,38 @@ pub(crate) fn protocol(lua: &Lua) -> Protocol {
     *setting(lua)
 }
 
-/// Implements `redis.call` if `raises` is set, and `redis.pcall` otherwise.
+/// Implements `redis.call` if `raises` is set, and `redis.pcall` otherwise. Stores the table of a
+/// command's error in `last_error`.
 pub(crate) fn call(
     lua: &Lua,
     host: &mut Host<'_>,
+    last_error: &mut Option<Value>,
     (values, count, raises): (Table, usize, bool),
 ) -> Result<Value> {
     // A halted script must not execute another command.
     budget::charge(lua, count as u64)?;
-    let reply = match words(lua, &values, count)? {
+    let words = words(lua, &values, count)?;
+    let is_from_host = words.as_ref().is_some_and(|words| !words.is_empty());
+    let reply = match words {
         None => Reply::error("Lua redis lib command arguments must be strings or integers"),
         Some(words) if words.is_empty() => {
             Reply::error("Please specify at least one argument for this redis lib call")
         }
         Some(words) => host(&words).map_err(|halt| budget::halt(lua, halt))?,
     };
-    match reply {
-        Reply::Error(text) if raises => Err(Error::external(CommandError(text))),
-        reply => convert::to_lua(lua, &reply, protocol(lua)),
+
+    let reply = match reply {
+        Reply::Error(text) if raises => {
+            *last_error = None;
+            return Err(Error::external(CommandError { text, is_from_host }));
+        }
+        reply => reply,
+    };
+    let value = convert::to_lua(lua, &reply, protocol(lua))?;
+    if reply.is_error() {
+        *last_error = is_from_host.then(|| value.clone());
     }
+    Ok(value)
 }
 
 /// Converts Lua values to the words of a command. Returns `None` unless all values are strings or
@@ -152,5 +165,5 @@ fn wrong_arguments(lua: &Lua) -> Result<Table> {
 }
 
 fn raise(message: &str) -> Error {
-    Error::external(CommandError(format!("ERR {message}")))
+    Error::external(CommandError { text: format!("ERR {message}"), is_from_host: false })
 }

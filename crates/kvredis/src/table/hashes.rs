@@ -95,8 +95,11 @@ pub(super) fn hrandfield(arguments: &Arguments<'_>) -> Parsed {
         [word] if word.eq_ignore_ascii_case(b"withvalues") => true,
         _ => return syntax(),
     };
-    if count.is_some_and(|count| count < -REPEATS_MAX || (with_values && count > i64::MAX / 2)) {
+    if with_values && count.is_some_and(|count| count.abs() > i64::MAX / 2) {
         return Err(Reply::error("value is out of range"));
+    }
+    if count.is_some_and(|count| count < -REPEATS_MAX) {
+        return arguments.unsupported(Reply::error("value is out of range"));
     }
     let count = count.map(|count| i32::try_from(count).unwrap_or(i32::MAX));
     read(arguments, HashRead::Random { count, with_values })

@@ -7,6 +7,7 @@ use super::{Arguments, syntax};
 use crate::call::{Call, Combine, MultiSet};
 use crate::operation::{Expiry, Lookup, Operation, OperationKind, ReplyFormat};
 use crate::reply::Reply;
+use crate::strings;
 
 type Parsed = Result<Call, Reply>;
 
@@ -154,6 +155,10 @@ pub(super) fn set(arguments: &Arguments<'_>) -> Parsed {
                 position += usize::from(operand.is_some());
                 expiry = Some((word, operand));
                 condition
+            }
+            // Redis 7 has this error too, but later versions have the options.
+            b"ifne" | b"ifdeq" | b"ifdne" => {
+                return arguments.unsupported(Reply::error(strings::SYNTAX));
             }
             _ => return syntax(),
         };

@@ -112,7 +112,7 @@ pub(super) fn copy(arguments: &Arguments<'_>) -> Parsed {
             b"db" => {
                 let Some(target) = options.next() else { return syntax() };
                 if database(target)? != arguments.origin.database {
-                    return Err(Reply::unsupported("COPY to another database"));
+                    return arguments.unsupported(Reply::unsupported("COPY to another database"));
                 }
             }
             _ => return syntax(),

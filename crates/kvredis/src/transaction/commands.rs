@@ -12,8 +12,8 @@ use crate::database::Database;
 use crate::hash::is_hash;
 use crate::operation::{Effect, Event, Operation, wrong_type};
 use crate::reply::Reply;
-use crate::script::{Halt, Interpreter, no_script};
-use crate::table::{Origin, is_valid_key, name_of, parse_in_script};
+use crate::script::{Ending, ErrorSource, Halt, Interpreter, no_script};
+use crate::table::{Origin, ParseError, is_valid_key, name_of, parse_in_script};
 use crate::{rejection, strings};
 
 pub(super) struct Executor<'e, 'a> {
@@ -25,21 +25,26 @@ pub(super) struct Executor<'e, 'a> {
     pub quotas: Option<&'e QuotaCheck<'a>>,
 }
 
-/// The errors that a script's commands have returned.
-#[derive(Default)]
-struct ScriptErrors {
-    /// Whether a command has failed that Redis would have executed.
-    has_unsupported: bool,
-    /// The last error that Redis would have returned too.
-    last_ordinary: Option<String>,
+/// What a script's commands have met that Redis has and ringkv lacks.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Unsupported {
+    #[default]
+    Nothing,
+    /// The last command that failed is one that Redis would have executed.
+    LastFailure,
+    /// A later command has failed for another reason.
+    EarlierFailure,
 }
 
-impl ScriptErrors {
-    /// Returns whether an unsupported command may have caused a script to end with this reply.
-    fn is_unsupported(&self, reply: &Reply) -> bool {
-        let Reply::Error(text) = reply else { return false };
-        let is_ordinary = self.last_ordinary.as_ref().is_some_and(|error| text.starts_with(error));
-        self.has_unsupported && !is_ordinary
+impl Unsupported {
+    /// Returns whether Redis might have run a script past the error with which it has ended.
+    fn explains(self, Ending { reply, source }: &Ending) -> bool {
+        reply.is_error()
+            && match source {
+                ErrorSource::Command => self == Self::LastFailure,
+                ErrorSource::MissingFunction => true,
+                ErrorSource::Script => self != Self::Nothing,
+            }
     }
 }
 
@@ -87,23 +92,23 @@ impl Executor<'_, '_> {
         let is_read_only = eval.is_read_only || script.is_read_only();
         let origin = Origin { now_ms: self.workspace.context().now_ms, database };
         let mut stop = None;
-        let mut errors = ScriptErrors::default();
+        let mut unsupported = Unsupported::default();
         let mut host = |words: &[Bytes]| {
             let reply = self
                 .check_guard()
-                .and_then(|()| self.called_by_script(words, origin, is_read_only, &mut errors));
+                .and_then(|()| self.called_by_script(words, origin, is_read_only, &mut unsupported));
             reply.map_err(|cause| {
                 stop = Some(cause);
                 Halt(Reply::Null)
             })
         };
-        let reply = interpreter.run(script, &eval.names, &eval.arguments, &mut host);
-        match (stop, reply) {
+        let ending = interpreter.run(script, &eval.names, &eval.arguments, &mut host);
+        match (stop, ending) {
             (Some(stop), _) => Err(stop),
             (None, Err(Halt(error))) => Err(Stop::Rejected(error)),
             // The application has never seen Redis stop at this point, so it cannot expect partial writes.
-            (None, Ok(error)) if errors.is_unsupported(&error) => Err(Stop::Rejected(error)),
-            (None, Ok(reply)) => Ok(reply),
+            (None, Ok(ending)) if unsupported.explains(&ending) => Err(Stop::Rejected(ending.reply)),
+            (None, Ok(ending)) => Ok(ending.reply),
         }
     }
 
@@ -112,7 +117,7 @@ impl Executor<'_, '_> {
         words: &[Bytes],
         origin: Origin,
         is_read_only: bool,
-        errors: &mut ScriptErrors,
+        unsupported: &mut Unsupported,
     ) -> Result<Reply, Stop> {
         let name = words.first().map_or(&[][..], |name| name);
         let is_unknown = name_of(name).is_none();
@@ -127,29 +132,27 @@ impl Executor<'_, '_> {
             }
             Ok(call) => {
                 let has_invalid_key = call.key_uses().iter().any(|used| !is_valid_key(used.key));
-                (self.command(call)?, has_invalid_key)
-            }
-            Err(error) => match rejection::missing_in_script(name) {
-                Some(error) => (error, true),
-                None => {
-                    let is_unsupported = error.is_unsupported();
-                    // An error with a reason is counted when it reaches the client.
-                    if is_unsupported && rejection::reason(&error).is_none() {
-                        self.count_rejected(words);
-                    }
-                    (error, is_unsupported)
+                let reply = self.command(call)?;
+                // The value size is also a limit, and a script that exceeds a limit changes nothing.
+                if is_too_long(&reply) {
+                    return Err(Stop::Rejected(reply));
                 }
-            },
+                (reply, has_invalid_key)
+            }
+            Err(ParseError::Unsupported(error)) => {
+                // An error with a reason is counted when it reaches the client.
+                if rejection::reason(&error).is_none() {
+                    self.count_rejected(words);
+                }
+                (error, true)
+            }
+            Err(ParseError::Invalid(error)) => (error, false),
         };
 
-        // The value size is also a limit, and a script that exceeds a limit changes nothing.
-        if is_too_long(&reply) {
-            return Err(Stop::Rejected(reply));
-        }
         if is_unsupported {
-            errors.has_unsupported = true;
-        } else if let Reply::Error(text) = &reply {
-            errors.last_ordinary = Some(text.clone());
+            *unsupported = Unsupported::LastFailure;
+        } else if reply.is_error() && *unsupported == Unsupported::LastFailure {
+            *unsupported = Unsupported::EarlierFailure;
         }
         Ok(reply)
     }

@@ -6,10 +6,10 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::operation::Event;
-use crate::script::{Halt, Host, Script};
+use crate::script::{Ending, ErrorSource, Halt, Host, Script};
 
-/// Interprets a script as commands such as `incr,a;get,a`. It returns the last reply, and `halt`
-/// exceeds a limit.
+/// Interprets a script as commands such as `incr,a;get,a`. It returns the last reply. `halt`
+/// exceeds a limit, `fail` is an error of its own, and `lack` uses a missing function.
 struct Commands;
 
 impl Interpreter for Commands {
@@ -23,14 +23,19 @@ impl Interpreter for Commands {
         _: &[Bytes],
         _: &[Bytes],
         host: &mut Host<'_>,
-    ) -> Result<Reply, Halt> {
-        let mut commands = script.code().split(|byte| *byte == b';');
-        commands.try_fold(Reply::Null, |_, command| match command {
-            b"halt" => Err(Halt(Reply::error("halted"))),
-            _ => host(
-                &command.split(|it| *it == b',').map(Bytes::copy_from_slice).collect::<Vec<_>>(),
-            ),
-        })
+    ) -> Result<Ending, Halt> {
+        let mut ending = Ending { reply: Reply::Null, source: ErrorSource::Script };
+        for command in script.code().split(|byte| *byte == b';') {
+            let words: Vec<_> = command.split(|it| *it == b',').map(Bytes::copy_from_slice).collect();
+            let (reply, source) = match command {
+                b"halt" => return Err(Halt(Reply::error("halted"))),
+                b"fail" => (Reply::error("failed"), ErrorSource::Script),
+                b"lack" => (Reply::error("failed"), ErrorSource::MissingFunction),
+                _ => (host(&words)?, ErrorSource::Command),
+            };
+            ending = Ending { reply, source };
+        }
+        Ok(ending)
     }
 }
 
@@ -300,6 +305,14 @@ fn a_script_that_fails_on_an_unsupported_command_writes_nothing() {
         "set,,1",
         "cluster,keyslot,a",
         "command,docs",
+        "json.get,{t}a",
+        "vadd,{t}v",
+        "set,{t}a,2,ifne,1",
+        "hrandfield,{t}h,-1000000",
+        "json.get,{t}a;lpush,{t}l,1",
+        "nosuch;lpush,{t}l,1",
+        "lpush,{t}l,1;hget,{t}a,f;fail",
+        "lack",
     ]) {
         let mut partition = Partition::new();
         let verdict = partition.run(&["SET {t}b 1", &format!("EVAL set,{{t}}a,1;{command} 0")]);
@@ -312,7 +325,7 @@ fn a_script_that_fails_on_an_unsupported_command_writes_nothing() {
 #[test]
 fn a_script_keeps_its_writes_if_redis_would_fail_too_or_if_it_recovers() {
     for rest in
-        ["nosuch", "subscribe,a", "hget,{t}a,f", "sadd,{t}s,1;hget,{t}a,f", "sadd,{t}s,1;ping"]
+        ["nosuch", "fail", "subscribe,a", "hget,{t}a,f", "sadd,{t}s,1;hget,{t}a,f", "sadd,{t}s,1;ping"]
     {
         let mut partition = Partition::new();
         let verdict = partition.run(&[&format!("EVAL set,{{t}}a,1;{rest} 0")]);
