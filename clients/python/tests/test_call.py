@@ -32,11 +32,11 @@ from ringkv import (
     RefusedError,
     UnavailableError,
 )
-from ringkv._core.call import call
+from ringkv._core.call import call, refusal
 from ringkv._core.effects import Send
 from ringkv._core.nodes import Node, Nodes
 from ringkv._core.requests import key_request, value_in_answer
-from ringkv._core.wire import Answer, as_key, key_target
+from ringkv._core.wire import Answer, Problem, as_key, key_target
 from ringkv.batch import Operation
 
 
@@ -187,3 +187,12 @@ def test_a_write_beyond_a_quota_is_not_retried_and_keeps_its_node() -> None:
 
     with pytest.raises(OutcomeUnknownError):
         execute(Network([SILENT, exceeded]), Put("a/1", "v"))
+
+
+def test_only_a_hint_that_is_a_command_is_quoted() -> None:
+    def message(hint: str) -> str:
+        return str(refusal(Problem(503, "closed", "closed", retry="safe", hint=hint)))
+
+    assert message("kvctl read-only off").endswith("later; see `kvctl read-only off`")
+    for sentence in ("use the destination; `kvctl reopen` returns", "kvctl init, with these nodes"):
+        assert message(sentence).endswith(f"later; {sentence}")

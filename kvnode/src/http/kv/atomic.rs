@@ -12,6 +12,7 @@ use super::operations::{failure, op_result, request_problem, unexpected_outcome}
 use super::writes::{idempotency_problem, problem_of, value_missing};
 use crate::frontend::rejection::{ApiError, reject, response_buffer_full};
 use crate::http::server::app::App;
+use crate::http::server::raw_values::Format;
 use crate::http::server::responses;
 use crate::router::Served;
 use crate::rpc::error::RequestError;
@@ -49,6 +50,7 @@ impl Atomic {
         self,
         app: &App,
         served: Result<Served<WriteOutcome>, RequestError>,
+        format: Format,
         mut share: Permit,
     ) -> Result<Response, ApiError> {
         let served = served.map_err(|error| request_problem(app, error, self.is_idempotent))?;
@@ -59,7 +61,7 @@ impl Atomic {
         let (mut response, is_replay) = match served.value {
             WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_replay } => {
                 let results = self.op_results(results, is_replay, &mut share);
-                (responses::document(app, BatchAnswer { results }, share).await, is_replay)
+                (responses::document(app, BatchAnswer { results }, format, share).await, is_replay)
             }
             WriteOutcome::Completed {
                 stored_result: StoredResult::BatchAborted { position, result },

@@ -26,6 +26,7 @@ use crate::frontend::rejection::{ApiError, reject};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
 use crate::http::server::extract::{NoParams, Params};
+use crate::http::server::raw_values::Format;
 use crate::http::server::responses;
 use crate::router::RequestOptions;
 use crate::runtime::memory::Permit;
@@ -65,13 +66,14 @@ pub async fn batch(
     }
     let response_quota = &app.quotas_of(&extensions).responses;
     body.shrink_to(writes.iter().map(Write::size).sum());
+    let format = Format::of_response(&headers);
     if request.atomic {
         let executed = execute_atomically(
             &app,
             (writes, stamp),
             options,
             &ticket,
-            response_quota.empty_permit(),
+            (format, response_quota.empty_permit()),
         );
         return ticket.run(executed).await;
     }
@@ -91,7 +93,7 @@ pub async fn batch(
     for problem in results.iter_mut().filter_map(|result| result.problem.as_mut()) {
         problem.epoch = problem.epoch.max(epoch);
     }
-    Ok(responses::document(&app, BatchAnswer { results }, share).await)
+    Ok(responses::document(&app, BatchAnswer { results }, format, share).await)
 }
 
 /// Returns the rejection of a batch's stamp, if none of its writes has a result that the client needs.
@@ -115,10 +117,10 @@ async fn execute_atomically(
     (mut writes, stamp): (Vec<Write>, Option<Stamp>),
     options: RequestOptions,
     ticket: &Ticket,
-    share: Permit,
+    (format, share): (Format, Permit),
 ) -> Result<Response, ApiError> {
     let Some(first) = writes.first_mut() else {
-        return Ok(responses::document(app, BatchAnswer::default(), share).await);
+        return Ok(responses::document(app, BatchAnswer::default(), format, share).await);
     };
     first.idempotency_key = first.idempotency_key.take().map(IdempotencyKey::for_batch);
     let first = &writes[0];
@@ -131,5 +133,7 @@ async fn execute_atomically(
     }
     let atomic = Atomic::new(Kind::Batch, &writes, first.idempotency_key.is_some())?;
     let command = Command::Batch(writes);
-    atomic.respond(app, app.service().write(command, stamp, options, ticket).await, share).await
+    atomic
+        .respond(app, app.service().write(command, stamp, options, ticket).await, format, share)
+        .await
 }

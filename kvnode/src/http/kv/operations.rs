@@ -24,10 +24,12 @@ use serde::de::DeserializeOwned;
 use super::writes::{TtlKeyword, increment, parse_idempotency_key, parse_ttl, problem_of};
 use crate::admission::{Cost, Kind, Ticket};
 use crate::frontend::auth::{Caller, Permission};
-use crate::frontend::rejection::{ApiError, reject, request_rejection};
+use crate::frontend::reading::BodyError;
+use crate::frontend::rejection::{ApiError, body_rejection, reject, request_rejection};
 use crate::http::server::app::App;
 use crate::http::server::body::BufferedBody;
-use crate::http::server::extract::{Deadline, parse_offloaded, read_json};
+use crate::http::server::extract::{Deadline, parse_operations, read_body, read_json};
+use crate::http::server::raw_values::Format;
 use crate::http::server::stamps::StampHeader;
 use crate::http::server::values::{decode_text_or_base64, text_or_base64};
 use crate::observability::clients::trace;
@@ -38,22 +40,22 @@ use crate::runtime::memory::Permit;
 pub trait OperationList: DeserializeOwned + Send + 'static {
     const KIND: Kind;
 
-    fn operations(&self) -> &[BatchOp];
+    fn operations(&mut self) -> &mut [BatchOp];
 }
 
 impl OperationList for BatchRequest {
     const KIND: Kind = Kind::Batch;
 
-    fn operations(&self) -> &[BatchOp] {
-        &self.ops
+    fn operations(&mut self) -> &mut [BatchOp] {
+        &mut self.ops
     }
 }
 
 impl OperationList for TxnRequest {
     const KIND: Kind = Kind::Transaction;
 
-    fn operations(&self) -> &[BatchOp] {
-        &self.ops
+    fn operations(&mut self) -> &mut [BatchOp] {
+        &mut self.ops
     }
 }
 
@@ -91,23 +93,34 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
         let received_at = Instant::now();
         let Deadline(deadline) = Deadline::of(headers, app.limits())?;
 
-        let buffered = read_json(request, app, BATCH_BYTES_MAX).await;
+        let format = Format::of_request(headers);
+        let buffered = match format {
+            Format::Json => read_json(request, app, BATCH_BYTES_MAX).await,
+            Format::RawValues => read_body(request, app, BATCH_BYTES_MAX).await,
+        };
         trace::update(|trace| trace.received_at = Some(Instant::now()));
         let BufferedBody { bytes, share: body } = buffered?;
         let stamp = stamp.require(idempotency_key.as_ref())?;
         // The request timeout starts after the body has been received.
         let deadline = deadline + received_at.elapsed();
 
+        // A client changes its format as it learns about a node, so both have the same limit.
+        let (json, values) = format.split(bytes)?;
+        if json.len() + values.base64_bytes() > BATCH_BYTES_MAX {
+            return Err(body_rejection(BodyError::TooLarge { bytes_max: BATCH_BYTES_MAX }));
+        }
+
         // Parsing comes after the admission, so that a waiting or rejected request costs little.
         let cost = |operations| Cost::new(T::KIND, operations, body.bytes());
-        let expected = count_operations(&bytes);
+        let expected = count_operations(&json);
         let mut ticket = app.admit(&caller, cost(expected), received_at, deadline).await?;
 
-        let request: T = parse_offloaded(app, bytes).await?;
+        let mut request = parse_operations(app, (json, values), T::operations).await?;
         let actual = request.operations().len();
+        let operations = &*request.operations();
         trace::update(|trace| {
             trace.operations = Some(actual);
-            trace.key = request.operations().first().and_then(key_of);
+            trace.key = operations.first().and_then(key_of);
         });
 
         if actual > expected {

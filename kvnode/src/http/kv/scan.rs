@@ -28,6 +28,7 @@ use crate::frontend::response_memory::ResponseMemory;
 use crate::http::admin::closure::has_closures;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Params};
+use crate::http::server::raw_values::Format;
 use crate::http::server::responses::read_only_document;
 use crate::http::server::values::{decode_text_or_base64, text_or_base64};
 use crate::observability::clients::trace;
@@ -135,7 +136,8 @@ pub async fn scan(
     let listed =
         listed.map_err(|error| request_rejection(error, app.service().view().as_deref()))?;
     let keys_only = range.keys_only;
-    read_only_document(&app, &extensions, move || page(listed, keys_only), memory).await
+    let format = Format::of_response(&headers);
+    read_only_document(&app, &extensions, move || page(listed, keys_only), format, memory).await
 }
 
 fn cost(app: &App, range: &KeyRange, order: ScanOrder) -> Cost {

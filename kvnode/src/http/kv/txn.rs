@@ -19,6 +19,7 @@ use crate::frontend::rejection::{ApiError, request_rejection};
 use crate::frontend::response_reservation::ResponseReservation;
 use crate::http::server::app::App;
 use crate::http::server::extract::{NoParams, Params};
+use crate::http::server::raw_values::Format;
 use crate::http::server::responses;
 use crate::replica::sizes::check_write;
 
@@ -57,8 +58,9 @@ pub async fn txn(
     }
 
     let reserved = ResponseReservation::new(&app.quotas_of(&extensions).responses);
+    let format = Format::of_response(&headers);
     if writes.is_empty() {
-        return Ok(responses::document(&app, BatchAnswer::default(), reserved.take()).await);
+        return Ok(responses::document(&app, BatchAnswer::default(), format, reserved.take()).await);
     }
 
     body.shrink_to(writes.iter().map(Write::size).sum());
@@ -71,5 +73,5 @@ pub async fn txn(
         allowance,
         &ticket,
     );
-    atomic.respond(&app, ticket.run(served).await, reserved.take()).await
+    atomic.respond(&app, ticket.run(served).await, format, reserved.take()).await
 }

@@ -13,6 +13,7 @@ use http::Uri;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::request::Parts;
 use kvapi::ProblemCode;
+use kvapi::batch::BatchOp;
 use kvapi::headers::KV_TIMEOUT_MS;
 use kvapi::paths::is_encoded_text;
 use kvapi::plans::ClearRequest;
@@ -21,6 +22,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::app::App;
 use super::body::{BufferedBody, read, skip};
+use super::raw_values::RawValues;
 use crate::frontend::limits::{ClientLimits, JSON_BYTES_MAX};
 use crate::frontend::rejection::{ApiError, body_rejection, reject, shorten};
 use crate::runtime::clock::parse_duration;
@@ -158,16 +160,40 @@ pub async fn read_json(
         let detail = "the body must be JSON, with `Content-Type: application/json`";
         return Err(reject(ProblemCode::UnsupportedMediaType, detail));
     }
+    read_body(request, app, bytes_max).await
+}
+
+/// Reads a body of at most `bytes_max` bytes, whose `Content-Type` the caller has checked.
+pub async fn read_body(
+    request: Request,
+    app: &App,
+    bytes_max: usize,
+) -> Result<BufferedBody, ApiError> {
     let (head, mut body) = request.into_parts();
     read(app, &head, &mut body, bytes_max).await.map_err(body_rejection)
 }
 
 /// Parses a JSON body, on another thread if it is large.
-pub async fn parse_offloaded<T: DeserializeOwned + Send + 'static>(
+async fn parse_offloaded<T: DeserializeOwned + Send + 'static>(
     app: &App,
     bytes: Bytes,
 ) -> Result<T, ApiError> {
     app.offload.run(bytes.len(), move || parse_json(&bytes)).await
+}
+
+/// Parses a batch or a transaction, and gives its operations their raw values.
+pub async fn parse_operations<T: DeserializeOwned + Send + 'static>(
+    app: &App,
+    (json, values): (Bytes, RawValues),
+    operations: fn(&mut T) -> &mut [BatchOp],
+) -> Result<T, ApiError> {
+    let bytes = json.len() + values.base64_bytes();
+    let parse = move || -> Result<T, ApiError> {
+        let mut request = parse_json(&json)?;
+        values.move_to(operations(&mut request))?;
+        Ok(request)
+    };
+    app.offload.run(bytes, parse).await
 }
 
 fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {

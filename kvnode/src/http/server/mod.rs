@@ -21,6 +21,7 @@ mod offload;
 mod over_limit;
 pub(super) mod overload;
 pub mod problem;
+pub(crate) mod raw_values;
 mod read_buffer;
 mod request_memory;
 pub(crate) mod responses;

@@ -4,9 +4,9 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::Extensions;
 use http::header::{CONTENT_TYPE, HeaderValue};
-use serde::Serialize;
 
 use super::app::App;
+use super::raw_values::{Document, Format};
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
 use crate::frontend::quotas::Quotas;
 use crate::frontend::rejection::{ApiError, response_buffer_full};
@@ -40,47 +40,49 @@ pub fn charge_read(
     }
 }
 
-/// Encodes a JSON response whose values are already charged to `share`.
+/// Encodes a response whose values are already charged to `share`.
 pub async fn document(
     app: &App,
-    document: impl Serialize + Send + 'static,
+    document: impl Document + Send + 'static,
+    format: Format,
     mut share: Permit,
 ) -> Response {
-    let json = app.offload.run(share.bytes(), move || encode(&document)).await;
+    let body = app.offload.run(share.bytes(), move || encode(document, format)).await;
     // The operations have taken effect, so the document is sent even if its encoding does not fit.
-    share.overdraw_to(json.len());
-    json_response(with_share(json, share))
+    share.overdraw_to(body.len());
+    response(with_share(body, share), format)
 }
 
-/// Encodes the JSON response that `build` creates from values read through `memory`. The response
+/// Encodes the response that `build` creates from values read through `memory`. The response
 /// is rejected if its encoding does not fit, so the request must have had no effect.
-pub async fn read_only_document<T: Serialize>(
+pub async fn read_only_document<T: Document>(
     app: &App,
     extensions: &Extensions,
     build: impl FnOnce() -> T + Send + 'static,
+    format: Format,
     memory: ResponseMemory<'_>,
 ) -> Result<Response, ApiError> {
-    let json = app.offload.run(memory.bytes(), move || encode(&build())).await;
+    let body = app.offload.run(memory.bytes(), move || encode(build(), format)).await;
     let Some(mut share) = memory.into_share() else {
-        return charge(app, extensions, json).map(json_response);
+        return charge(app, extensions, body).map(|body| response(body, format));
     };
-    if !share.overdraw_to(json.len()) {
+    if !share.overdraw_to(body.len()) {
         return Err(response_buffer_full());
     }
-    Ok(json_response(with_share(json, share)))
+    Ok(response(with_share(body, share), format))
 }
 
-fn encode(document: &impl Serialize) -> Bytes {
-    let mut json = serde_json::to_vec(document).expect("documents have only strings and numbers");
+fn encode(document: impl Document, format: Format) -> Bytes {
+    let mut body = format.encode(document);
     // The buffer can be twice as large as the document, and only the document is counted.
-    if json.len() >= LARGE_RESPONSE_BYTES {
-        json.shrink_to_fit();
+    if body.len() >= LARGE_RESPONSE_BYTES {
+        body.shrink_to_fit();
     }
-    json.into()
+    body.into()
 }
 
-fn json_response(json: Bytes) -> Response {
-    ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], json).into_response()
+fn response(body: Bytes, format: Format) -> Response {
+    ([(CONTENT_TYPE, HeaderValue::from_static(format.media_type()))], body).into_response()
 }
 
 /// Attaches a share to bytes, so that dropping the bytes releases the share.

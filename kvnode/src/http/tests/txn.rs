@@ -118,3 +118,24 @@ async fn an_unknown_outcome_may_be_retried_only_with_an_idempotency_key() {
         assert_eq!(json!([body["status"], body["outcome"], body["retry"]]), expected, "{body}");
     }
 }
+
+#[tokio::test]
+async fn a_large_value_travels_as_raw_bytes_in_both_directions() {
+    const RAW: &str = "application/vnd.ringkv.raw-values";
+    let server = TestServer::bootstrapped().await;
+    let json = json!({"ops": [{"op": "put", "key": "k"}, {"op": "get", "key": "k"}]}).to_string();
+    let length = u32::try_from(json.len()).unwrap().to_be_bytes();
+    let value = [0xff; 256];
+    let body = [&length[..], json.as_bytes(), &[0, 0, 0, 0, 0, 0, 1, 0], &value].concat();
+    let headers = format!("Content-Type: {RAW}\r\nAccept: {RAW}, application/json\r\n");
+
+    for line in ["POST /v1/txn", "POST /v1/batch"] {
+        let response = server.connect().await.request(line, &headers, &body).await;
+        assert_eq!((response.status, response.header("content-type")), (200, Some(RAW)));
+        assert!(response.body.ends_with(&[&[0, 0, 0, 1, 0, 0, 1, 0][..], &value].concat()));
+
+        let truncated =
+            server.connect().await.request(line, &headers, &body[..body.len() - 1]).await;
+        assert_eq!(truncated.code(), "malformed-request");
+    }
+}

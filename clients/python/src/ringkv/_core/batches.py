@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from ..batch import Delete, Get, Operation, Result
@@ -11,12 +11,13 @@ from ..conditions import ABSENT
 from ..errors import BatchError, OutcomeUnknownError, RingkvError
 from .bulk import paced
 from .call import PAUSE_SECONDS_MAX, Attempts, call, refusal, renew_stamp
+from .documents import document_in, post
 from .effects import Sleep, Steps
 from .idempotency import Idempotency
 from .nodes import Nodes
 from .requests import document_of, value_in_document
 from .retries import jittered
-from .wire import STAMP_REJECTED, Answer, Problem, Request
+from .wire import STAMP_REJECTED, Answer, Problem
 
 
 def batch(
@@ -51,16 +52,12 @@ def execute_batch(
         "ops": [document_of(operation, atomic) for operation in operations],
         "atomic": atomic,
     }
-    json_type = {"Content-Type": "application/json"}
     is_read = all(isinstance(operation, Get) for operation in operations)
     idempotency = None if is_read else idempotency or Idempotency.of()
-    body = json.dumps(document).encode()
-    request = Request("POST", "/v1/batch", json_type, body, idempotency, is_wide=True)
+    request = post("/v1/batch", document, idempotency)
     ends_at = nodes.clock() + timeout
-    open_ones = {
-        place: Attempts(None if isinstance(operation, Get) else idempotency)
-        for place, operation in enumerate(operations)
-    }
+    open_places: Iterable[int] = range(len(operations))
+    open_ones: dict[int, Attempts] = {}
     results: dict[int, Result | RingkvError] = {}
     was_answered = False
     while True:
@@ -76,24 +73,25 @@ def execute_batch(
         ends_at += answer.queued_seconds
         if answer.status == 404:
             raise refusal(Problem.of(json.loads(answer.body)))
-        was_answered, told = True, json.loads(answer.body)["results"]
-        current = {place: read_result(operations[place], told[place]) for place in open_ones}
+        was_answered, told = True, document_in(answer, "results")["results"]
+        current = {place: read_result(operations[place], told[place]) for place in open_places}
         if idempotency:
             update_stamp(nodes, idempotency, answer, current)
-        for place, attempts in list(open_ones.items()):
-            attempts.may_have_taken_effect |= answer.after_silence and attempts.is_write
-            result = current[place]
+        for place, result in current.items():
             if isinstance(result, Result):
                 results[place] = result
-            else:
-                attempts.note(result)
-                if result.code == "overloaded":
-                    nodes.note_overload()
-                # A value that the replay of an atomic batch lacks does not come back.
-                if result.is_open and not (atomic and result.code == "no-leader"):
-                    continue
-                results[place] = attempts.error()
-            del open_ones[place]
+                open_ones.pop(place, None)
+                continue
+            key = None if isinstance(operations[place], Get) else idempotency
+            attempts = open_ones.setdefault(place, Attempts(key))
+            attempts.may_have_taken_effect |= answer.after_silence and attempts.is_write
+            attempts.note(result)
+            if result.code == "overloaded":
+                nodes.note_overload()
+            # A value that the replay of an atomic batch lacks does not come back.
+            if not result.is_open or (atomic and result.code == "no-leader"):
+                results[place] = open_ones.pop(place).error()
+        open_places = list(open_ones)
         if not open_ones or nodes.clock() + 2 * PAUSE_SECONDS_MAX > ends_at:
             break
         yield Sleep(jittered(PAUSE_SECONDS_MAX))
@@ -124,7 +122,7 @@ def update_stamp(
         results[place] = renew_stamp(nodes, idempotency, answer, problem)
 
 
-def read_result(operation: Operation, told: dict[str, Any]) -> Result | Problem:
+def read_result(operation: Operation, told: Mapping[str, Any]) -> Result | Problem:
     """What a node says of one operation. That a key is absent is no problem."""
     if "problem" in told and told["status"] != 404:
         problem = Problem.of(told["problem"])
@@ -134,9 +132,9 @@ def read_result(operation: Operation, told: dict[str, Any]) -> Result | Problem:
             return problem
     if isinstance(operation, Get):
         value = value_in_document(told)
-        return Result(version=value.version if value else None, value=value)
+        return Result(value.version if value else None, value)
     number = int(told["value"]) if "value" in told else None
-    return Result(version=told.get("version"), number=number, replayed=told.get("replayed", False))
+    return Result(told.get("version"), None, number, told.get("replayed", False))
 
 
 def all_results(results: Sequence[Result | RingkvError]) -> list[Result]:

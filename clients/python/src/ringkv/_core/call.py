@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import functools
 import math
+import re
 from dataclasses import dataclass, replace
 
 from ..errors import (
@@ -28,7 +29,7 @@ from .idempotency import UNKNOWN_STAMP, Idempotency
 from .nodes import Node, Nodes
 from .overload import QUEUE_SHARE, TIMEOUTS_FOR_OVERLOAD, Extension, extended_seconds
 from .retries import Backoff
-from .wire import STAMP_REJECTED, Answer, Failure, Problem, Request
+from .wire import RAW_VALUES, STAMP_REJECTED, Answer, Failure, Problem, Request
 
 # The silence after which another node is tried, and the extra time for each byte that is sent.
 ATTEMPT_SECONDS = 1.5
@@ -48,6 +49,8 @@ MISCONFIGURED_ROUNDS_MAX = 4
 ALIKE_ELSEWHERE = {"rate-limited", "overloaded"}
 # Refusals that are decided where a write is executed: they also speak for earlier attempts under the same name.
 DECIDED = {"precondition-failed", "not-a-number", "overflow", "value-too-large"}
+# A hint is either a command or a sentence.
+COMMAND = re.compile(r"kvctl( [\w-]+)+")
 STILL_QUEUED = (
     "timed out behind the other calls of this client: use fewer threads or a longer timeout"
 )
@@ -109,11 +112,16 @@ def refusal(problem: Problem) -> RingkvError:
     if problem.is_quota_exceeded:
         return QuotaExceededError(f"{detail}; delete keys, or raise the quota", code=code)
     if problem.outcome == "unknown" or problem.retry == "safe":
-        hint = f"; see `{problem.hint}`" if problem.hint else ""
-        return UnavailableError(
-            f"{detail}; try again later{hint}", code=code, partition=problem.partition
-        )
+        message = f"{detail}; try again later{hint_text(problem.hint)}"
+        return UnavailableError(message, code=code, partition=problem.partition)
     return RefusedError(f"{detail} ({code})", code=code)
+
+
+def hint_text(hint: str | None) -> str:
+    """Returns the end of a message with a node's hint."""
+    if not hint:
+        return ""
+    return f"; see `{hint}`" if COMMAND.fullmatch(hint) else f"; {hint}"
 
 
 def last_send_time(ends_at: float, timeout: float) -> float:
@@ -146,7 +154,8 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
             idempotency.begin_attempt(nodes.timeline.reading(now), now, timeout)
         # A read fetches the time if necessary, which saves the next write a round trip.
         asks_time = request.method == "GET" and nodes.timeline.reading(now) is None
-        attempt = bound(request, announced, asks_time=asks_time)
+        encoded = request.as_json() if request.as_json and not node.takes_raw_values else request
+        attempt = bound(encoded, announced, asks_time=asks_time)
         send = Send(node.address, attempt, seconds, now, now + left, send_by, extension)
         reply: Answer | Failure | Queued = yield send
         if isinstance(reply, Queued):
@@ -167,6 +176,9 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
             problem = end_attempt(nodes, idempotency, reply, problem)
         elif asks_time and isinstance(reply, Answer):
             nodes.timeline.record(reply.headers.get("kv-timeline"), nodes.clock())
+        if request.is_wide and note_format(node, encoded, reply):
+            now = nodes.clock()
+            continue
         if problem is None:
             assert isinstance(reply, Answer), "silence is a problem"
             node.has_failed, reply.queued_seconds = False, queued_seconds
@@ -195,6 +207,17 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
         ):
             # Every node has failed, so the link may be too slow for a handshake in this time.
             silence *= 2
+
+
+def note_format(node: Node, sent: Request, reply: Answer | Failure) -> bool:
+    """Records whether a node takes raw values. Returns whether it has rejected a request for having them."""
+    if isinstance(reply, Answer) and reply.status == 200:
+        node.takes_raw_values = reply.headers.get("content-type") == RAW_VALUES
+    elif sent.as_json:
+        # An older node behind the same address may close the connection before its 415 arrives.
+        node.takes_raw_values = False
+        return isinstance(reply, Answer) and reply.status == 415
+    return False
 
 
 def end_attempt(

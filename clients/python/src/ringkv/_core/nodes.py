@@ -51,6 +51,8 @@ class Node(Activity):
     address: str
     transfers: dict[object, int] = field(default_factory=dict)
     """The size of each large transfer in progress."""
+    takes_raw_values: bool = False
+    """Whether the node has responded with raw values, and not failed a request with raw values since."""
     has_failed: bool = False
     failed_at: float = -math.inf
     was_silent: bool = False

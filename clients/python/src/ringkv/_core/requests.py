@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import operator
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, replace
@@ -10,9 +9,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, TypeAlias
 from urllib.parse import urlencode
 
-from ..batch import Append, Check, Delete, IfExpiresAt, Key, Operation, Put, Touch, Ttl
+from ..batch import Append, Check, Delete, Get, IfExpiresAt, Key, Operation, Put, Touch, Ttl
 from ..conditions import ABSENT, EXISTS, UNCONDITIONAL, Condition, UnknownVersion
 from ..values import Value
+from .documents import ACCEPT, document_in
 from .idempotency import Idempotency
 from .wire import Answer, Request, as_bytes, as_key, bytes_in, key_target, to_base64
 
@@ -150,14 +150,18 @@ def key_request(
 
 
 def document_of(operation: Operation, atomic: bool) -> dict[str, Any]:
-    """The operation as a part of a batch."""
+    """The operation as a part of a batch, with its value as bytes."""
+    if type(operation) is Get:
+        return {"op": "get", "key_b64": to_base64(as_key(operation.key))}
+    if type(operation) is Put and is_plain(operation):
+        key = to_base64(as_key(operation.key))
+        return {"op": "put", "key_b64": key, "value": as_bytes(operation.value)}
     if atomic and isinstance(operation, Delete) and operation.if_version is ABSENT:
         # A condition that always fails would abort the batch.
         operation = Check(operation.key, if_absent=True, if_expires_at=operation.if_expires_at)
     document = {"op": name_of(operation), "key_b64": to_base64(as_key(operation.key))}
-    if isinstance(operation, Put | Append):
-        document["value_b64"] = to_base64(value_of(operation))
-    return document | parameters(operation)
+    value = {"value": value_of(operation)} if isinstance(operation, Put | Append) else {}
+    return {**document, **value, **parameters(operation)}
 
 
 def value_in_answer(answer: Answer) -> Value | None:
@@ -176,11 +180,9 @@ def value_in_document(document: Mapping[str, Any]) -> Value | None:
     if data is None:
         return None
     expires_at = document.get("expires_at_ms")
+    content_type = document.get("content_type") or Value.content_type
     return Value(
-        data=data,
-        version=document["version"],
-        content_type=document.get("content_type") or Value.content_type,
-        expires_at=moment(expires_at) if expires_at else None,
+        data, document["version"], content_type, moment(expires_at) if expires_at else None
     )
 
 
@@ -238,11 +240,11 @@ class Listing:
             query["order"] = "partition"
         if self.skip_partitions:
             query["skip_partitions"] = ",".join(map(str, self.skip_partitions))
-        return Request("GET", "/v1/kv?" + urlencode(query), is_wide=True)
+        return Request("GET", "/v1/kv?" + urlencode(query), ACCEPT, is_wide=True)
 
     def read(self, answer: Answer) -> tuple[list[Listed], Listing | None]:
         """The keys of a page, and what is left to list."""
-        page = json.loads(answer.body)
+        page = document_in(answer, "items")
         keys = [Listed.of(item) for item in page["items"]]
         last = bytes_in(page, "next")
         rest = replace(self, limit=None if self.limit is None else self.limit - len(keys))

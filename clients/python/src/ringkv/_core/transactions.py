@@ -6,7 +6,6 @@ proves that none of its attempts was applied. An unknown outcome ends the loop.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -25,6 +24,7 @@ from .batches import read_result
 from .bulk import paced
 from .call import WRITE_ADVICE, call, refusal
 from .conflicts import ConflictRetries
+from .documents import document_in, post
 from .effects import Steps
 from .idempotency import Idempotency
 from .nodes import Nodes
@@ -66,12 +66,9 @@ def execute_txn(
     nodes: Nodes, operations: Sequence[Operation], timeout: float, idempotency: Idempotency
 ) -> Steps[list[Result]]:
     """Executes a transaction whose turn has come."""
-    body = json.dumps({"ops": [document_of(it, atomic=True) for it in operations]}).encode()
+    documents = [document_of(it, atomic=True) for it in operations]
     is_read = all(isinstance(it, Get | Check) for it in operations)
-    headers = {"Content-Type": "application/json"}
-    request = Request(
-        "POST", "/v1/txn", headers, body, None if is_read else idempotency, is_wide=True
-    )
+    request = post("/v1/txn", {"ops": documents}, None if is_read else idempotency)
     document = yield from send(nodes, request, timeout)
     results = [result_of(*it) for it in zip(operations, document["results"], strict=True)]
     for index, result in enumerate(results):
@@ -90,7 +87,7 @@ def send(nodes: Nodes, request: Request, timeout: float) -> Steps[Any]:
     """Sends a transaction, and returns the document of its response."""
     try:
         answer = yield from call(nodes, request, timeout)
-        document = json.loads(answer.body)
+        document = document_in(answer, "results")
         if answer.status == 404:
             raise refusal(Problem.of(document))
     except OutcomeUnknownError as error:
@@ -101,12 +98,12 @@ def send(nodes: Nodes, request: Request, timeout: float) -> Steps[Any]:
 
 def result_of(operation: Operation, document: Mapping[str, Any]) -> Result | RingkvError:
     """The result of one operation of a committed transaction."""
-    result = read_result(operation, dict(document))
+    result = read_result(operation, document)
     if isinstance(result, Problem):
         return refusal(result)
     if result.version is None and isinstance(operation, Put | Incr | Append | Touch):
         return replace(result, version=UNKNOWN_VERSION)
-    return replace(result, replayed=document.get("replayed", False))
+    return replace(result, replayed=True) if document.get("replayed") else result
 
 
 @dataclass

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import base64
+import binascii
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import quote
@@ -19,6 +20,9 @@ PATH_KEY_MAX = 4096
 FRAGILE = re.compile(rb"(^|/)\.\.?(/|$)|\x00")
 # Most keys need none of these checks.
 PLAIN = re.compile(rb"[\w/:-]{1,1024}")
+URL_SAFE = bytes.maketrans(b"+/", b"-_")
+# The media type of a JSON document that is followed by its large values.
+RAW_VALUES = "application/vnd.ringkv.raw-values"
 # The API has only a `type` for this problem.
 STAMP_REJECTED = "stamp-rejected"
 # A response to `HEAD` has no problem document, so its status has to stand for the code.
@@ -45,6 +49,8 @@ class Request:
     """Set for writes only."""
     is_wide: bool = False
     """Whether many nodes take part in the answer, which then takes longer."""
+    as_json: Callable[[], Request] | None = None
+    """If the body has raw values: returns the same request for a node that takes only JSON."""
 
 
 @dataclass(slots=True)
@@ -174,6 +180,8 @@ def as_bytes(data: str | bytes) -> bytes:
     """Text as UTF-8; bytes as they are."""
     if isinstance(data, str):
         return data.encode()
+    if type(data) is bytes:
+        return data
     if isinstance(data, bytes | bytearray | memoryview):
         return bytes(data)
     raise TypeError(f"keys and values must be str or bytes, not {type(data).__name__}")
@@ -199,13 +207,13 @@ def key_target(key: bytes) -> str:
 
 def to_base64(data: bytes) -> str:
     """Base64 as URLs and documents take it."""
-    return base64.urlsafe_b64encode(data).decode().rstrip("=")
+    return binascii.b2a_base64(data, newline=False).translate(URL_SAFE, b"=").decode()
 
 
 def bytes_in(document: Mapping[str, Any], name: str) -> bytes | None:
-    """Bytes that stand in a document as text or, if they are none, in base64."""
+    """Bytes that stand in a document raw, as text or in base64."""
     if (text := document.get(name)) is not None:
-        return str(text).encode()
+        return text if isinstance(text, bytes) else str(text).encode()
     if (encoded := document.get(f"{name}_b64")) is not None:
         padded = encoded + "=" * (-len(encoded) % 4)
         return base64.b64decode(padded.replace("-", "+").replace("_", "/"))

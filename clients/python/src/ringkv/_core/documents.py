@@ -1,0 +1,72 @@
+"""The bodies of batches, transactions and scans.
+
+Base64 and JSON strings take ten times the CPU time of a copy, so large values follow the document as raw bytes. Nodes
+before 0.7.0 have only JSON. The client therefore sends raw values only to a node that has responded in that format.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import struct
+from typing import Any
+
+from .idempotency import Idempotency
+from .wire import RAW_VALUES, Answer, Request, to_base64
+
+LENGTH = struct.Struct(">I")
+# A raw value begins with the index of its item, and its length.
+PREFIX = struct.Struct(">II")
+# A shorter value stays in the document.
+RAW_BYTES_MIN = 128
+
+ACCEPT = {"Accept": f"{RAW_VALUES}, application/json"}
+JSON_HEADERS = ACCEPT | {"Content-Type": "application/json"}
+RAW_HEADERS = ACCEPT | {"Content-Type": RAW_VALUES}
+
+
+def post(target: str, document: dict[str, Any], idempotency: Idempotency | None) -> Request:
+    """Returns the request for a document whose `ops` have their `value` as bytes. It modifies the document."""
+    operations, raw = document["ops"], dict[int, bytes]()
+    for index, operation in enumerate(operations):
+        if (value := operation.pop("value", None)) is None:
+            continue
+        if len(value) >= RAW_BYTES_MIN:
+            raw[index] = value
+        else:
+            operation["value_b64"] = to_base64(value)
+
+    @functools.cache
+    def as_json() -> Request:
+        for index, value in raw.items():
+            operations[index]["value_b64"] = to_base64(value)
+        body = json.dumps(document).encode()
+        return Request("POST", target, JSON_HEADERS, body, idempotency, is_wide=True)
+
+    if not raw:
+        return as_json()
+    text = json.dumps(document).encode()
+    parts = [LENGTH.pack(len(text)), text]
+    for index, value in raw.items():
+        parts += (PREFIX.pack(index, len(value)), value)
+    body = b"".join(parts)
+    return Request("POST", target, RAW_HEADERS, body, idempotency, is_wide=True, as_json=as_json)
+
+
+def document_in(answer: Answer, items: str) -> Any:
+    """Parses a response. A raw value becomes the `value` of its item in the list `items`, as bytes."""
+    body = answer.body
+    if answer.headers.get("content-type") != RAW_VALUES:
+        return json.loads(body)
+
+    end = LENGTH.size + LENGTH.unpack_from(body)[0]
+    document = json.loads(body[LENGTH.size : end])
+    listed = document[items]
+    while end < len(body):
+        index, length = PREFIX.unpack_from(body, end)
+        start = end + PREFIX.size
+        end = start + length
+        listed[index]["value"] = body[start:end]
+    if end > len(body):
+        raise ValueError("the response ends within a value")
+    return document
