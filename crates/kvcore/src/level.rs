@@ -268,6 +268,8 @@ impl Level {
     pub const PORTABLE_ACCESS: Self = Self(19);
     /// A partition that may have lost writes raises its versions above theirs.
     pub const RAISED_VERSIONS: Self = Self(19);
+    /// A group of pipelined Redis commands can contain scripts and transactions.
+    pub const PIPELINED_TRANSACTIONS: Self = Self(19);
     /// An atomic read or write can have [`Limits::ATOMIC_KEYS_MAX`] keys.
     ///
     /// [`Limits::ATOMIC_KEYS_MAX`]: crate::partition::Limits::ATOMIC_KEYS_MAX

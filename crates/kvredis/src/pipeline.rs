@@ -3,12 +3,15 @@
 //! A group takes effect at one instant, so nobody can see its commands out of order. The plan affects
 //! only speed: if a group fails without effect, its commands run one by one.
 
+pub(crate) mod unit;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use placement::{PartitionId, share_tag};
 
 use crate::operation::Operation;
+pub use unit::{Atomic, Unit, group_replies, group_transaction};
 
 /// The limit on the mean size of a group's replies, apart from the values that it has reserved memory for.
 pub const MEAN_REPLY_BYTES_MAX: usize = 2 << 10;
@@ -24,10 +27,10 @@ const COMMANDS_PER_COMMIT_MAX: usize = 4;
 /// In each partition, a transaction takes the CPU time of about this many single writes.
 const COMMITS_PER_PARTITION: usize = 3;
 
-/// A pipelined command on one key.
+/// A unit that may join a group.
 #[derive(Clone, Debug)]
 pub struct Candidate {
-    pub operation: Operation,
+    pub unit: Unit,
     pub partition: PartitionId,
     /// Whether another node leads the partition.
     pub is_remote: bool,
@@ -103,7 +106,8 @@ fn should_share_transaction(commands: &[Candidate], across_tags: AcrossTags) -> 
 }
 
 fn plan_reads(commands: &[Candidate], mut start: usize, groups: &mut Vec<Group>) {
-    for run in commands.chunk_by(|one, next| !one.operation.writes() && !next.operation.writes()) {
+    for run in commands.chunk_by(|one, next| one.unit.is_plain_read() && next.unit.is_plain_read())
+    {
         let end = start + run.len();
         if run.iter().filter(|command| command.is_remote).count() >= REMOTE_READS_MIN {
             groups.push(Group { kind: GroupKind::Reads, commands: start..end });
@@ -112,14 +116,18 @@ fn plan_reads(commands: &[Candidate], mut start: usize, groups: &mut Vec<Group>)
     }
 }
 
-/// Returns how many commits the commands take without a group.
+/// Returns how many commits the commands take without a group. A transaction counts even if it only
+/// reads, because it takes a round of its own.
 fn commits(commands: &[Candidate]) -> usize {
-    let entries = commands.chunk_by(|one, next| share_entry(&one.operation, &next.operation));
-    entries.filter(|entry| entry[0].operation.writes()).count()
+    let entries = commands.chunk_by(|one, next| match (&one.unit, &next.unit) {
+        (Unit::Key(one, _), Unit::Key(next, _)) => share_entry(one, next),
+        (Unit::Atomic(_), _) | (_, Unit::Atomic(_)) => false,
+    });
+    entries.filter(|entry| !entry[0].unit.is_plain_read()).count()
 }
 
 fn have_one_tag(one: &Candidate, other: &Candidate) -> bool {
-    one.partition == other.partition && share_tag(&one.operation.key, &other.operation.key)
+    one.partition == other.partition && share_tag(one.unit.key(), other.unit.key())
 }
 
 /// Returns whether two consecutive commands share a log entry even without a group.
@@ -130,10 +138,8 @@ pub fn share_entry(one: &Operation, other: &Operation) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
+    use super::unit::tests::units;
     use super::*;
-    use crate::{Database, Origin, parse};
 
     /// Plans `count` commands of each pattern. `#` is the command's number, and sets its partition.
     fn groups(patterns: &[(&str, u32)], across_tags: AcrossTags) -> Vec<(GroupKind, Range<usize>)> {
@@ -141,14 +147,10 @@ mod tests {
         for &(pattern, count) in patterns {
             for number in 0..count {
                 let line = pattern.replace('#', &number.to_string());
-                let words: Vec<Bytes> =
-                    line.split(' ').map(|word| word.to_owned().into()).collect();
-                let call = parse(&words, Origin { now_ms: 0, database: Database::ZERO }).unwrap();
-
-                let operation = call.single_operation().unwrap().clone();
+                let unit = units(&[&line]).remove(0);
                 let partition =
                     PartitionId::new(if pattern.contains(" k#") { number % 16 } else { 0 });
-                commands.push(Candidate { operation, partition, is_remote: true });
+                commands.push(Candidate { unit, partition, is_remote: true });
             }
         }
         plan(&commands, across_tags).into_iter().map(|group| (group.kind, group.commands)).collect()
@@ -172,6 +174,16 @@ mod tests {
             groups(&[("del k#", 48)], AcrossTags::IfCheaper),
             [(GroupKind::Transaction, 0..48)]
         );
+    }
+
+    #[test]
+    fn scripts_join_the_groups_of_other_commands() {
+        let one_tag = [("eval code 1 {t}", 2), ("get {t}#", 1), ("eval_ro code 1 {t}#", 2)];
+        assert_eq!(groups(&one_tag, AcrossTags::IfFaster), [(GroupKind::OneTag, 0..5)]);
+
+        let many_tags = [("eval code 1 k#", 16)];
+        assert_eq!(groups(&many_tags, AcrossTags::IfFaster), [(GroupKind::Transaction, 0..16)]);
+        assert_eq!(groups(&many_tags, AcrossTags::Never), []);
     }
 
     #[test]

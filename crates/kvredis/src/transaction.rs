@@ -11,7 +11,8 @@
 //! - if a condition of the batch fails, nothing has taken effect, and the transactions can run
 //!   again;
 //! - a transaction that exceeds a limit, or that its [`Guard`] stops, leaves no reads or writes in
-//!   the round.
+//!   the round. A group with [`Segment`]s keeps those that ended before the stop, and its verdict has
+//!   only their replies.
 
 mod changes;
 mod commands;
@@ -21,7 +22,7 @@ mod ttls;
 mod workspace;
 mod writes;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvcore::cluster::Scopes;
@@ -39,7 +40,7 @@ use crate::strings;
 use crate::table::{Origin, is_valid_key, parse};
 use commands::Executor;
 use workspace::Workspace;
-pub use workspace::{KEYS_MAX, Source, Unreadable};
+pub use workspace::{KEYS_MAX, ReadHint, Source, Unreadable};
 
 /// Commands that take effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,9 +53,33 @@ pub struct Transaction {
     pub watched: Vec<(Bytes, Condition)>,
     /// The scopes of the client's token. `None` allows everything.
     pub scopes: Option<Scopes>,
-    /// Whether the steps are a [group](crate::pipeline) of pipelined single-key commands.
+    /// Whether the steps are a [group](crate::pipeline) of pipelined commands.
     #[serde(with = "Since::<17>")]
     pub is_pipeline: bool,
+    /// Divides the steps of a group, unless all are single-key commands.
+    #[serde(with = "Since::<19>")]
+    pub segments: Vec<Segment>,
+}
+
+/// A number of consecutive steps in a group, which are executed all or not at all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Segment {
+    /// Single-key commands, each with its own events.
+    Commands(u32),
+    /// A script, a command on several keys, or the commands of a `MULTI`. It may use one tag, so that it
+    /// stays atomic if its group is applied in part.
+    Atomic(u32),
+}
+
+/// A step that has been parsed, and its database.
+type ParsedStep = (Result<Call, Reply>, Database);
+
+/// Steps that a round keeps or discards together.
+struct Piece {
+    steps: Vec<ParsedStep>,
+    /// `None` unless the steps are pipelined.
+    segment: Option<Segment>,
+    reply_bytes_max: usize,
 }
 
 /// An unparsed command, as the client sent it.
@@ -69,7 +94,8 @@ pub struct Step {
 /// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// The transaction took effect, with one reply for each step.
+    /// The transaction took effect, with one reply for each step. A group with segments may have ended
+    /// early, and its remaining steps have then had no effect.
     Committed(Vec<Reply>),
     /// A watched key has changed.
     Aborted,
@@ -120,6 +146,26 @@ impl Transaction {
         keys
     }
 
+    /// Parses the steps. An `EVALSHA` gets the script of an earlier step, so a group has each text once.
+    fn parse_steps(&self, now_ms: u64) -> Vec<ParsedStep> {
+        let mut scripts = BTreeMap::new();
+        let mut parsed = Vec::with_capacity(self.steps.len());
+
+        for Step { database, words } in &self.steps {
+            let mut call = parse(words, Origin { now_ms, database: *database });
+            if let Ok(Call::Eval(eval)) = &mut call {
+                match &eval.script {
+                    Ok(script) => {
+                        scripts.insert(script.id(), script.clone());
+                    }
+                    Err(id) => eval.script = scripts.get(id).cloned().ok_or(*id),
+                }
+            }
+            parsed.push((call, *database));
+        }
+        parsed
+    }
+
     /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -165,6 +211,14 @@ pub struct RunResult {
     pub has_written: bool,
 }
 
+impl RunResult {
+    /// Returns whether the round has kept the transaction, or the first segments of a group.
+    #[must_use]
+    pub fn is_committed(&self) -> bool {
+        matches!(self.verdict, Verdict::Committed(_))
+    }
+}
+
 /// The reason that a transaction did not run in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotRun {
@@ -203,13 +257,21 @@ pub struct Round<'a> {
     rejected: Vec<&'static str>,
     scope: Scope,
     quotas: Option<Box<QuotaCheck<'a>>>,
+    is_overdue: Option<&'a dyn Fn() -> bool>,
 }
 
 impl<'a> Round<'a> {
     /// Creates an empty round. Each read of `source` must be linearizable.
     pub fn new(context: Context, source: &'a mut Source<'a>) -> Self {
         let workspace = Workspace::new(context, source);
-        Self { workspace, reply_bytes: 0, rejected: Vec::new(), scope: Scope::OneTag, quotas: None }
+        Self {
+            workspace,
+            reply_bytes: 0,
+            rejected: Vec::new(),
+            scope: Scope::OneTag,
+            quotas: None,
+            is_overdue: None,
+        }
     }
 
     #[must_use]
@@ -222,6 +284,19 @@ impl<'a> Round<'a> {
     #[must_use]
     pub fn with_quotas(self, quotas: Option<Box<QuotaCheck<'a>>>) -> Self {
         Self { quotas, ..self }
+    }
+
+    /// Ends a group after its current segment once `is_overdue` returns `true`.
+    #[must_use]
+    pub fn with_time_limit(self, is_overdue: &'a dyn Fn() -> bool) -> Self {
+        Self { is_overdue: Some(is_overdue), ..self }
+    }
+
+    /// Reports the keys of each command on several keys before it reads them.
+    #[must_use]
+    pub fn with_read_hint(mut self, hint: &'a ReadHint<'a>) -> Self {
+        self.workspace.read_hint = Some(hint);
+        self
     }
 
     /// Runs a transaction on top of the round's earlier transactions.
@@ -238,13 +313,23 @@ impl<'a> Round<'a> {
             return Err(NotRun::Full);
         }
         let is_alone = self.workspace.is_empty();
-        let stop = match self.execute(transaction, interpreter, guard) {
-            Ok(verdict) => {
-                self.reply_bytes += verdict.size();
-                return Ok(RunResult { verdict, has_written: self.workspace.keep() });
+        let steps = transaction.parse_steps(self.workspace.context().now_ms);
+
+        let ran = if transaction.is_pipeline {
+            self.run_group(transaction, steps, interpreter, guard)
+        } else {
+            let piece = Piece { steps, segment: None, reply_bytes_max: REPLY_BYTES_MAX };
+            let verdict = self.execute(transaction, piece, interpreter, guard);
+            verdict.map(|verdict| RunResult { verdict, has_written: self.workspace.keep() })
+        };
+        let stop = match ran {
+            Ok(result) => {
+                self.reply_bytes += result.verdict.size();
+                return Ok(result);
             }
             Err(stop) => stop,
         };
+
         self.workspace.roll_back();
         let verdict = match stop {
             Stop::Full(_) if !is_alone => return Err(NotRun::Full),
@@ -256,59 +341,105 @@ impl<'a> Round<'a> {
         Ok(RunResult { verdict, has_written: false })
     }
 
+    /// Runs the segments of a group, up to the first that stops. Fails if that is the first segment.
+    fn run_group(
+        &mut self,
+        transaction: &Transaction,
+        steps: Vec<ParsedStep>,
+        interpreter: &mut dyn Interpreter,
+        guard: &Guard<'_>,
+    ) -> Result<RunResult, Stop> {
+        let whole = [Segment::Commands(u32::MAX)];
+        let segments =
+            if transaction.segments.is_empty() { &whole[..] } else { &transaction.segments[..] };
+        let mut reply_bytes_max = steps.len() * MEAN_REPLY_BYTES_MAX;
+        let mut replies = Vec::with_capacity(steps.len());
+        let mut steps = steps.into_iter();
+        let mut has_written = false;
+
+        self.workspace.begin_pipeline();
+        for &segment in segments {
+            let (Segment::Commands(count) | Segment::Atomic(count)) = segment;
+            let steps = steps.by_ref().take(count as usize).collect();
+            let piece = Piece { steps, segment: Some(segment), reply_bytes_max };
+            let rejected_before = self.rejected.len();
+
+            match self.execute(transaction, piece, interpreter, guard) {
+                Ok(Verdict::Committed(more)) => {
+                    has_written |= self.workspace.keep();
+                    reply_bytes_max -= more.iter().map(Reply::value_bytes).sum::<usize>();
+                    replies.extend(more);
+                }
+                stopped => {
+                    // The segment runs again alone, and is counted then.
+                    self.rejected.truncate(rejected_before);
+                    self.workspace.roll_back();
+                    if replies.is_empty() {
+                        return stopped.map(|verdict| RunResult { verdict, has_written });
+                    }
+                    break;
+                }
+            }
+
+            if self.is_overdue.is_some_and(|is_overdue| is_overdue()) {
+                break;
+            }
+        }
+        Ok(RunResult { verdict: Verdict::Committed(replies), has_written })
+    }
+
     fn execute(
         &mut self,
         transaction: &Transaction,
+        Piece { steps, segment, reply_bytes_max }: Piece,
         interpreter: &mut dyn Interpreter,
         guard: &Guard<'_>,
     ) -> Result<Verdict, Stop> {
-        let origin = |database| Origin { now_ms: self.workspace.context().now_ms, database };
-        let steps = transaction.steps.iter();
-        let calls: Vec<_> =
-            steps.map(|it| (parse(&it.words, origin(it.database)), it.database)).collect();
-        let workspace = &mut self.workspace;
-        let rejected = &mut self.rejected;
-        let quotas = self.quotas.as_deref();
-        let mut executor =
-            Executor { workspace, transaction, rejected, guard, scope: self.scope, quotas };
+        let (scope, anchor) = match (self.scope, segment) {
+            (Scope::AnyKeys, Some(Segment::Atomic(_))) => (Scope::OneTag, first_key(&steps)),
+            (scope, _) => (scope, transaction.anchor.clone()),
+        };
+        let mut executor = Executor {
+            workspace: &mut self.workspace,
+            scopes: transaction.scopes.as_ref(),
+            rejected: &mut self.rejected,
+            guard,
+            scope,
+            anchor,
+            quotas: self.quotas.as_deref(),
+        };
         for (key, condition) in &transaction.watched {
             executor.require_tag(key)?;
             if !executor.workspace.is_unchanged(key, *condition)? {
                 return Ok(Verdict::Aborted);
             }
         }
-        let mut replies = Vec::with_capacity(calls.len());
-        let mut bytes = 0;
-        let bytes_max = if transaction.is_pipeline {
-            calls.len() * MEAN_REPLY_BYTES_MAX
-        } else {
-            REPLY_BYTES_MAX
-        };
 
-        if transaction.is_pipeline {
-            executor.workspace.begin_pipeline();
-        }
-        for (call, database) in calls {
+        let mut replies = Vec::with_capacity(steps.len());
+        let mut bytes = 0;
+        for (call, database) in steps {
             let operation = call.as_ref().ok().and_then(Call::single_operation);
             let is_transactional = operation.is_some_and(Operation::writes_by_type);
             let reply = match call {
                 Ok(call) => executor.step(call, database, interpreter)?,
                 Err(error) => error,
             };
-            if transaction.is_pipeline {
+            if matches!(segment, Some(Segment::Commands(_))) {
                 executor.workspace.end_pipelined_command(is_transactional)?;
             }
 
             bytes += reply.value_bytes();
-            if bytes > bytes_max {
+            if bytes > reply_bytes_max {
                 return Err(Stop::Rejected(Reply::too_large()));
             }
             replies.push(reply);
         }
-        if !transaction.is_pipeline {
-            executor.workspace.end_atomic_transaction();
-        }
 
+        match segment {
+            None => executor.workspace.end_atomic_transaction(),
+            Some(Segment::Atomic(_)) => executor.workspace.end_pipelined_transaction(),
+            Some(Segment::Commands(_)) => {}
+        }
         executor.workspace.close_all();
         executor.workspace.check_size()?;
         Ok(Verdict::Committed(replies))
@@ -326,6 +457,10 @@ impl<'a> Round<'a> {
     pub fn into_batch(self) -> Vec<Write> {
         self.workspace.into_batch()
     }
+}
+
+fn first_key(steps: &[ParsedStep]) -> Option<Bytes> {
+    steps.iter().find_map(|(call, _)| Some(call.as_ref().ok()?.key_uses().first()?.key.clone()))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! and not the number of keys.
 
 mod reads;
+mod scripts;
 
 use integration_tests::cluster::Cluster;
 use integration_tests::metrics;

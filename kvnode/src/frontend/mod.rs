@@ -9,6 +9,5 @@ pub(crate) mod quotas;
 pub(crate) mod reading;
 pub mod rejection;
 pub(crate) mod response_memory;
-pub mod response_reservation;
 pub(crate) mod slots;
 pub mod state;

@@ -15,8 +15,8 @@ use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
 use super::limits::{ClientLimits, LARGE_RESPONSE_BYTES};
-use super::response_reservation::ResponseReservation;
 use crate::runtime::memory::{Permit, Pool};
+use crate::runtime::response_reservation::ResponseReservation;
 
 /// Maximum number of retries of a read when another node has no memory to send the value.
 const RETRIES_MAX: usize = 4;

@@ -305,8 +305,8 @@ impl Connection {
             call = call.and_then(|call| self.reject_stale(call));
         }
 
-        if let Some(current) = call.as_ref().ok().and_then(Call::single_operation)
-            && let Some(group) = self.next_group(current, &caller)
+        if let Ok(current) = &call
+            && let Some(group) = self.next_group(current, &words, &caller)
         {
             let client = Transactions { server, caller: &caller, ticket: Ticket::NONE, deadline };
             if Box::pin(self.execute_group(group, current, &words, client)).await {

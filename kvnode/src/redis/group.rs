@@ -1,56 +1,91 @@
 //! Executes a [group](kvredis::pipeline) of pipelined commands.
 
+use std::collections::BTreeSet;
+
+use kvredis::call::Eval;
 use kvredis::operation::PartialRead;
-use kvredis::pipeline::{GroupKind, MEAN_REPLY_BYTES_MAX};
+use kvredis::pipeline::{GroupKind, MEAN_REPLY_BYTES_MAX, Unit, group_replies, group_transaction};
+use kvredis::script::ScriptId;
 use kvredis::transaction::{Transaction, Verdict};
-use kvredis::{Effect, Event, Reply};
+use kvredis::{Call, Effect, Event, Reply};
 
 use super::errors::{request_error_reply, unexpected_result};
 use super::keys::Keys;
-use super::pipeline::PipelinedCommand;
 use super::transactions::Transactions;
+use crate::frontend::auth::Permission;
 use crate::frontend::quotas::Quotas;
-use crate::frontend::response_reservation::ResponseReservation;
 use crate::router::reads::{Omit, Read, ReadConsistency};
 use crate::rpc::error::Outcome;
+use crate::runtime::response_reservation::ResponseReservation;
+
+/// A group takes no further scripts once their texts have this size.
+const SCRIPT_BYTES_MAX: usize = 1 << 20;
 
 impl Transactions<'_> {
-    /// Returns the replies to the first commands. The other commands have had no effect.
+    /// Returns the replies to the requests of the first units. The other units have had no effect.
     pub async fn execute_group(
         self,
         kind: GroupKind,
-        commands: Vec<PipelinedCommand>,
+        mut units: Vec<Unit>,
         quotas: &Quotas,
     ) -> Vec<Reply> {
         let keys = self.keys();
 
         // The token may have changed since the group was planned.
-        if commands.iter().any(|(operation, _)| keys.require_operation(operation).is_err()) {
+        if !units.iter().all(|unit| self.is_allowed(&keys, unit)) {
             return Vec::new();
         }
 
         match kind {
-            GroupKind::Reads => read_group(&keys, commands, quotas).await,
+            GroupKind::Reads => read_group(&keys, &units, quotas).await,
             GroupKind::OneTag | GroupKind::Transaction => {
-                self.write_group(&keys, kind, commands).await
+                let resolved = self.resolve_scripts(&mut units).await;
+                self.write_group(&keys, kind, &units[..resolved]).await
             }
         }
     }
 
-    async fn write_group(
-        self,
-        keys: &Keys<'_>,
-        kind: GroupKind,
-        commands: Vec<PipelinedCommand>,
-    ) -> Vec<Reply> {
-        let count = commands.len();
-        let transaction = Transaction {
-            anchor: commands.first().map(|(operation, _)| operation.key.clone()),
-            steps: commands.into_iter().map(|(_, step)| step).collect(),
-            watched: Vec::new(),
-            scopes: self.caller.token().map(|(_, token)| token.scopes.clone()),
-            is_pipeline: true,
-        };
+    /// Returns whether the caller may use the keys that a unit names.
+    pub fn is_allowed(self, keys: &Keys<'_>, unit: &Unit) -> bool {
+        match unit {
+            Unit::Key(operation, _) => keys.require_operation(operation).is_ok(),
+            // A revoked token has no scopes, which would allow everything.
+            Unit::Atomic(atomic) => {
+                self.caller.require(Permission::AnyToken).is_ok()
+                    && atomic.commands.iter().all(|(call, _)| self.check(call).is_ok())
+            }
+        }
+    }
+
+    /// Puts the text of each script in the first step that runs it. Returns how many units can run.
+    async fn resolve_scripts(self, units: &mut [Unit]) -> usize {
+        let mut resolved = BTreeSet::new();
+        let mut bytes = 0;
+
+        for (index, unit) in units.iter_mut().enumerate() {
+            let Unit::Atomic(atomic) = unit else { continue };
+            for (call, step) in &mut atomic.commands {
+                let Call::Eval(eval) = &*call else { continue };
+                if !resolved.insert(script_id(eval)) {
+                    continue;
+                }
+                if bytes >= SCRIPT_BYTES_MAX || self.resolve(call, step).await.is_err() {
+                    return index;
+                }
+                bytes += step.words[1].len();
+            }
+        }
+        units.len()
+    }
+
+    async fn write_group(self, keys: &Keys<'_>, kind: GroupKind, units: &[Unit]) -> Vec<Reply> {
+        if units.is_empty() {
+            return Vec::new();
+        }
+        let scopes = self.caller.token().map(|(_, token)| token.scopes.clone());
+        let transaction = Transaction { scopes, ..group_transaction(units) };
+        let steps = transaction.steps.len();
+        let may_end_early = !transaction.segments.is_empty();
 
         let service = &self.server.transactions;
         let verdict = if kind == GroupKind::OneTag {
@@ -59,34 +94,43 @@ impl Transactions<'_> {
             service.transact_once(transaction, keys.options.deadline, self.ticket).await
         };
 
-        match verdict {
-            Ok(Verdict::Committed(replies)) if replies.len() == count => replies,
-            Ok(Verdict::Committed(_)) => vec![unexpected_result(); count],
+        let result = match verdict {
+            Ok(Verdict::Committed(replies))
+                if replies.len() == steps || (may_end_early && replies.len() < steps) =>
+            {
+                Ok(replies)
+            }
+            Ok(Verdict::Committed(_)) => Err(unexpected_result()),
             Ok(
                 Verdict::Aborted
                 | Verdict::Rejected(_)
                 | Verdict::NeedsAnchor(_)
                 | Verdict::Contended,
-            ) => Vec::new(),
-            Err(error) if error.outcome() == Outcome::NotApplied => Vec::new(),
-            Err(error) => vec![request_error_reply(keys.frontend, error); count],
-        }
+            ) => return Vec::new(),
+            Err(error) if error.outcome() == Outcome::NotApplied => return Vec::new(),
+            Err(error) => Err(request_error_reply(keys.frontend, error)),
+        };
+        group_replies(units, result)
+    }
+}
+
+fn script_id(eval: &Eval) -> ScriptId {
+    match &eval.script {
+        Ok(script) => script.id(),
+        Err(id) => *id,
     }
 }
 
 /// Reads the commands' keys at one instant. Returns the replies up to the first key that was omitted.
-async fn read_group(
-    keys: &Keys<'_>,
-    commands: Vec<PipelinedCommand>,
-    quotas: &Quotas,
-) -> Vec<Reply> {
+async fn read_group(keys: &Keys<'_>, units: &[Unit], quotas: &Quotas) -> Vec<Reply> {
+    let commands: Vec<_> = units.iter().map_while(Unit::operation).collect();
     let needs_whole_values =
-        commands.iter().all(|(operation, _)| PartialRead::of(&operation.kind).is_none());
+        commands.iter().all(|operation| PartialRead::of(&operation.kind).is_none());
     let read = Read {
         consistency: ReadConsistency::Snapshot,
         omit: if needs_whole_values { Omit::Unavailable } else { Omit::UnavailableOrLarge },
         response: Some(ResponseReservation::new(&quotas.responses)),
-        ..Read::of(commands.iter().map(|(operation, _)| operation.key.clone()))
+        ..Read::of(commands.iter().map(|operation| operation.key.clone()))
     };
     let Ok(items) = keys.read_list(read).await else { return Vec::new() };
 
@@ -94,7 +138,7 @@ async fn read_group(
     let mut replies = Vec::with_capacity(commands.len());
     // A reply can be much larger than its value, for example if it repeats a field.
     let mut bytes_left = commands.len() * MEAN_REPLY_BYTES_MAX;
-    for ((operation, _), item) in commands.iter().zip(items.value) {
+    for (operation, item) in commands.iter().zip(items.value) {
         let Some(record) = item.into_record() else { break };
         bytes_left += record.as_ref().map_or(0, |record| record.value.len());
 
@@ -104,7 +148,7 @@ async fn read_group(
         replies.push(reply);
     }
 
-    for (operation, _) in &commands[replies.len()..] {
+    for operation in &commands[replies.len()..] {
         keys.frontend.service().refund_read(&operation.key);
     }
     replies

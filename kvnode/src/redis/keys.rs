@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use kvapi::batch::ATOMIC_BYTES_MAX;
-use kvcore::partition::{Command, Limits, Record, Write, WriteOutcome};
+use kvcore::partition::{Command, Limits, Record, RecordHead, Write, WriteOutcome};
 use kvcore::transaction::Transaction;
 use kvredis::call::MultiSet;
 use kvredis::multi::{CrossTag, tag_of};
@@ -25,7 +25,7 @@ use crate::frontend::response_memory::ResponseMemory;
 use crate::frontend::state::Frontend;
 use crate::replica::sizes::check_key;
 use crate::router::RequestOptions;
-use crate::router::reads::{Item, Items, Part, Read};
+use crate::router::reads::{Item, Items, Omit, Part, Read};
 use crate::rpc::error::RequestError;
 use crate::rpc::excerpt::Wanted;
 use crate::runtime::memory::Permit;
@@ -160,6 +160,36 @@ impl<'a> Keys<'a> {
             Err(RequestError::ReadTooLarge) => Err(Reply::too_large()),
             Err(error) => Err(request_error_reply(self.frontend, error)),
         }
+    }
+
+    /// Reads the versions and expiry times of keys as a list. Each read is linearizable.
+    pub async fn read_heads(
+        &self,
+        keys: Vec<Bytes>,
+    ) -> Result<Vec<(Bytes, Option<RecordHead>)>, Reply> {
+        let omit = match keys.len() {
+            0 => return Ok(Vec::new()),
+            1 => Omit::Nothing,
+            _ => Omit::Unavailable,
+        };
+        let part = || Part::Excerpt(Wanted::METADATA);
+        let list =
+            Read { part: part(), omit, with_values: false, ..Read::of(keys.iter().cloned()) };
+        let items = self.read_list(list).await?.value;
+
+        let mut heads = Vec::with_capacity(keys.len());
+        for (key, item) in keys.into_iter().zip(items) {
+            let record = match item.into_record() {
+                Some(record) => record,
+                // The key must wait, and the list has counted it against the rate limits.
+                None => {
+                    let alone = Read { part: part(), is_limited: false, ..Read::of([key.clone()]) };
+                    self.read_list(alone).await?.only_record().value
+                }
+            };
+            heads.push((key, record.as_ref().map(Record::head)));
+        }
+        Ok(heads)
     }
 
     /// Executes a write, without checking the caller's access.

@@ -3,13 +3,13 @@
 //! A command between `MULTI` and `EXEC` is never executed outside the transaction, even after an
 //! error.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvapi::batch::BATCH_BYTES_MAX;
-use kvcore::partition::{Condition, Record};
+use kvcore::partition::Condition;
 use kvredis::call::{Control, Session};
 use kvredis::multi::{Plan, Queued};
 use kvredis::transaction::{KEYS_MAX, Step};
@@ -60,6 +60,11 @@ impl Multi {
     /// Whether commands are queued instead of executed.
     pub fn is_open(&self) -> bool {
         self.queue.is_some()
+    }
+
+    /// Whether the next `EXEC` depends on a `WATCH`.
+    pub fn is_watching(&self) -> bool {
+        !self.watched.is_empty() || self.has_lost_watch
     }
 
     /// Returns the cost of `EXEC`, unless it has nothing to execute.
@@ -204,19 +209,18 @@ impl Commands<'_> {
 
     async fn watch(&mut self, keys: Vec<Bytes>) -> Result<(), Reply> {
         self.keys().require(keys.iter().map(|key| Permission::Read(key)))?;
-        for key in keys {
-            if self.session.multi.watched.contains_key(&key) {
-                continue;
-            }
-            if self.session.multi.watched.len() == KEYS_MAX {
-                return Err(Reply::error(format_args!("at most {KEYS_MAX} keys can be watched")));
-            }
-            self.reserve(64 + key.len())?;
-            let head = self.keys().read_metadata(key.clone()).await?.as_ref().map(Record::head);
-            self.session
-                .multi
-                .watched
-                .insert(Bytes::copy_from_slice(&key), Condition::unchanged_since(head));
+
+        let watched = &self.session.multi.watched;
+        let new: BTreeSet<_> = keys.into_iter().filter(|key| !watched.contains_key(key)).collect();
+        if watched.len() + new.len() > KEYS_MAX {
+            return Err(Reply::error(format_args!("at most {KEYS_MAX} keys can be watched")));
+        }
+        self.reserve(new.iter().map(|key| 64 + key.len()).sum())?;
+
+        let heads = self.keys().read_heads(new.into_iter().collect()).await?;
+        for (key, head) in heads {
+            let key = Bytes::copy_from_slice(&key);
+            self.session.multi.watched.insert(key, Condition::unchanged_since(head));
         }
         Ok(())
     }

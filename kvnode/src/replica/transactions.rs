@@ -6,6 +6,8 @@
 //! 3. Wait until all of that is applied. Then reply, or rerun the transactions if a condition
 //!    failed.
 //!
+//! A round that only reads proposes nothing. It [validates](read_only) its reads in a snapshot.
+//!
 //! Plain writes are held back only so that they cannot starve transactions. Safety depends on the
 //! batch's conditions. Transactions on several tags cannot be held back, so a round that keeps losing
 //! to them [reserves](locked) its keys.
@@ -13,6 +15,7 @@
 mod evaluation;
 mod locked;
 mod queues;
+mod read_only;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -39,13 +42,16 @@ use super::store::{LocalStore, WriteResponse};
 use crate::core_handle::ReplyTo;
 use crate::observability::rejections;
 use crate::runtime::{clock, stall};
-pub(crate) use evaluation::{Evaluation, RemoteSource};
+pub(crate) use evaluation::{Evaluation, RemoteSource, SourceRequest};
 use queues::QueuedTransaction;
 pub(crate) use queues::TransactionQueues;
 
 /// A round starts no further transaction after this time, so that a slow script delays few other
 /// transactions.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(20);
+
+/// A group of pipelined commands starts no further script or transaction after this time.
+const GROUP_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// The longest that a round's thread waits for a majority to confirm a read. Scaled with the
 /// election timeout.
@@ -159,7 +165,7 @@ impl LocalStore {
         let keys: Arc<[Bytes]> = batch.iter().map(|write| write.key.clone()).collect();
         // After a stall, the core rejects the whole batch, and the routers retry what is still wanted.
         let arrival = ran.iter().map(|(it, _)| it.arrival).min().unwrap_or_else(stall::current);
-        let commit = self.commit(partition, tag, batch, reservation, deadline);
+        let commit = self.commit((partition, ticket), tag, batch, reservation, deadline);
         let committed = stall::scope(arrival, commit).await;
         if let Some(id) = reservation.filter(|_| batch_bytes == 0 || committed.is_err()) {
             self.release_reservation(partition, id);
@@ -211,9 +217,11 @@ impl LocalStore {
             if read_bytes.get() > read_bytes_max { Err(Unreadable) } else { Ok(record) }
         };
 
-        let mut round =
-            Round::new(self.context(), &mut source).with_quotas(self.quotas.for_round());
         let began = Instant::now();
+        let is_overdue = || began.elapsed() >= GROUP_TIME_MAX;
+        let mut round = Round::new(self.context(), &mut source)
+            .with_quotas(self.quotas.for_round())
+            .with_time_limit(&is_overdue);
         let mut ran = Vec::with_capacity(rest.len());
         let mut locked = Vec::new();
         // The earliest cutoff among the transactions that have run. Later transactions must leave
@@ -235,10 +243,12 @@ impl LocalStore {
             interpreter.limit_time(until);
             let result = round.run(&waiting.transaction, &mut interpreter, &guard);
 
-            if is_large.get()
+            // A group keeps its earlier segments in the round, whatever has stopped the next one.
+            let is_kept = result.as_ref().is_ok_and(RunResult::is_committed);
+            let lacks_memory = is_large.get()
                 || read_bytes.get() > read_bytes_max
-                || interpreter.needs_more_memory()
-            {
+                || interpreter.needs_more_memory();
+            if lacks_memory && !is_kept {
                 // The transaction was stopped and left no writes in the round. Rerun it in a large
                 // round.
                 waiting.is_large = true;
@@ -246,8 +256,8 @@ impl LocalStore {
                 break;
             }
 
-            let result =
-                if interpreter.has_timed_out() { Err(NotRun::Interrupted) } else { result };
+            let has_timed_out = interpreter.has_timed_out() && !is_kept;
+            let result = if has_timed_out { Err(NotRun::Interrupted) } else { result };
             match result {
                 Ok(result) => {
                     commit_by = Some(until);
@@ -268,7 +278,7 @@ impl LocalStore {
                 }
             }
 
-            if began.elapsed() >= ROUND_TIME_MAX {
+            if lacks_memory || began.elapsed() >= ROUND_TIME_MAX {
                 break;
             }
         }
@@ -314,15 +324,20 @@ impl LocalStore {
     /// condition failed.
     async fn commit(
         &self,
-        partition: PartitionId,
+        (partition, ticket): (PartitionId, Option<ReadTicket>),
         tag: &Bytes,
         batch: Vec<Write>,
         reservation: Option<TransactionId>,
         deadline: Instant,
     ) -> Result<bool, Rejection> {
-        let proposed = match batch.is_empty() {
-            true => None,
-            false => {
+        let validated = match reservation {
+            _ if batch.is_empty() => Some(Ok(true)),
+            None => self.validate_reads((partition, ticket), &batch, deadline).await.transpose(),
+            Some(_) => None,
+        };
+        let proposed = match validated {
+            Some(_) => None,
+            None => {
                 let command = locked::command_for(batch, reservation);
                 Some(self.admit(partition, &command, deadline).await.map(|reservation| {
                     let (reply, receiver) = ReplyTo::task(reservation);
@@ -340,7 +355,7 @@ impl LocalStore {
             let _ = self.commit_tick(partition, deadline).await;
         }
 
-        let Some(receiver) = proposed.transpose()? else { return Ok(true) };
+        let Some(receiver) = proposed.transpose()? else { return validated.unwrap_or(Ok(true)) };
         let outcome = match self.wait_for_reply(receiver, deadline).await? {
             (Reply::Written(outcome), spent) => WriteResponse::of(outcome, spent)?.outcome,
             (reply, _) => return Err(reply.into_rejection()),

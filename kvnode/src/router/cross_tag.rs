@@ -31,24 +31,28 @@ use self::read_set::{OutOfMemory, ReadSet};
 use super::reads::decode;
 use super::route::BACKOFF;
 use super::{Consistency, RequestOptions, Router};
-use crate::replica::transactions::{Evaluation, RemoteSource};
+use crate::replica::transactions::{Evaluation, RemoteSource, SourceRequest};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
+use crate::runtime::response_reservation::ResponseReservation;
 
 /// The longest that an interpreter waits for one key.
 const READ_WAIT_MAX: Duration = Duration::from_millis(50);
 /// The longest that one run waits for keys in total. Waiting counts toward a script's time limit.
 const RUN_WAIT_MAX: Duration = Duration::from_millis(250);
 const PREFETCH_CONCURRENCY: usize = 16;
-/// Beyond this size, keys are read only when a command needs them.
+/// Beyond this size, the keys that a list read has omitted are read only when a command needs them.
 const PREFETCH_BYTES_MAX: usize = 4 << 20;
 /// Keys that are popular enough to cause conflicts appear among this many.
 const SAMPLED_KEYS: usize = 16;
 
+/// A group locks the keys that it reads too, so it must write to one in this many of its partitions.
+const PARTITIONS_PER_WRITTEN_MAX: usize = 4;
+
 /// Why an attempt has no verdict.
 enum Setback {
-    /// The attempt needs this key, whose read was slow.
-    SlowRead(Bytes),
+    /// The attempt needs these keys, whose read was slow.
+    SlowRead(Vec<Bytes>),
     OutOfMemory,
     /// A key has changed since it was read.
     Conflict,
@@ -107,9 +111,7 @@ impl Router {
             run.reservation = None;
             wants_locks = matches!(setback, Setback::Conflict);
             match setback {
-                Setback::SlowRead(key) => {
-                    run.to_read = BTreeSet::from([key]);
-                }
+                Setback::SlowRead(keys) => run.to_read = keys.into_iter().collect(),
                 Setback::OutOfMemory => run.reads.wait_for_memory(cutoff).await?,
                 Setback::Conflict => {
                     counter!("ringkv_transaction_retries_total", "cause" => "changed").increment(1);
@@ -206,6 +208,10 @@ impl<'a> Run<'a> {
         if batch.is_empty() {
             return Ok(verdict);
         }
+        if !self.transaction.segments.is_empty() && self.locks_mostly_to_read(&batch) {
+            return Ok(Verdict::Contended);
+        }
+
         let keys: Vec<Bytes> = batch.iter().map(|write| write.key.clone()).collect();
         match self.commit(batch).await? {
             None => Ok(verdict),
@@ -217,6 +223,16 @@ impl<'a> Run<'a> {
                 Err(Setback::Conflict)
             }
         }
+    }
+
+    /// Returns whether a group is cheaper one by one. Only running its scripts shows which of them write.
+    fn locks_mostly_to_read(&self, batch: &[Write]) -> bool {
+        let partition = |write: &Write| self.router.partition_of(&write.key).ok();
+        let writes = batch.iter().filter(|write| write.action.changes_key());
+        let written: BTreeSet<_> = writes.filter_map(partition).collect();
+        let used: BTreeSet<_> = batch.iter().filter_map(partition).collect();
+
+        !written.is_empty() && written.len() * PARTITIONS_PER_WRITTEN_MAX < used.len()
     }
 
     fn allowance(&self, batch: &[Write]) -> Allowance {
@@ -274,8 +290,10 @@ impl<'a> Run<'a> {
         Ok(true)
     }
 
-    /// Reads the expected keys concurrently.
+    /// Reads the expected keys as a list, and then those that had to wait.
     async fn prefetch(&mut self) -> Result<(), Setback> {
+        self.read_list(self.to_read.iter().cloned().collect()).await?;
+
         let router = self.router;
         let deadline = self.deadline;
         let missing = self.to_read.iter().filter(|key| self.reads.get(key).is_none());
@@ -292,6 +310,31 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
+    /// Reads keys with one request to each leader. Omits those that need a read of their own.
+    async fn read_list(&mut self, mut keys: Vec<Bytes>) -> Result<(), Setback> {
+        keys.retain(|key| self.reads.get(key).is_none());
+        keys.truncate(KEYS_MAX);
+        if keys.len() < 2 {
+            return Ok(());
+        }
+
+        let request = |key: &Bytes| KeyRequest { key: key.clone(), with_value: true };
+        let requests = keys.iter().map(request).collect();
+        let list =
+            ListRead { keys: requests, mode: ListMode::EachKey, value_bytes_max: usize::MAX };
+        let in_transit = ResponseReservation::new(self.router.store.transactions.pool());
+        let allowance = Allowance { response: Some(in_transit), ..self.deadline.into() };
+        let rows = driver::read_list(&**self.router, &list, &allowance).await?;
+        drop(allowance);
+
+        for (key, row) in keys.into_iter().zip(rows) {
+            if let Some(row) = row {
+                self.reads.insert(key, decode(row)?)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Runs the commands, and serves their reads of keys that were not expected.
     async fn evaluate(&mut self) -> Result<Evaluation, Setback> {
         let router = self.router;
@@ -303,8 +346,9 @@ impl<'a> Run<'a> {
         let mut evaluation = std::pin::pin!(evaluation);
         let mut setback = None;
         let mut waited = Duration::ZERO;
+        let mut expected = Vec::new();
         loop {
-            let (key, reply) = tokio::select! {
+            let request = tokio::select! {
                 biased;
                 evaluation = &mut evaluation => {
                     let overloaded = Setback::Failed(RequestError::Overloaded(Overload::Scripts));
@@ -312,8 +356,16 @@ impl<'a> Run<'a> {
                 }
                 Some(request) = requested.recv() => request,
             };
+            let (key, reply) = match request {
+                SourceRequest::Read(key, reply) => (key, reply),
+                SourceRequest::Expect(keys) => {
+                    expected = keys;
+                    continue;
+                }
+            };
+
             let began = Instant::now();
-            match self.read_briefly(key, waited < RUN_WAIT_MAX).await {
+            match self.read_briefly(key, &mut expected, waited < RUN_WAIT_MAX).await {
                 Ok(record) => drop(reply.send(record)),
                 Err(cause) => setback = Some(cause),
             }
@@ -321,9 +373,11 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Returns a key's record. If that takes a request, also fetches the `expected` keys.
     async fn read_briefly(
         &mut self,
         key: Bytes,
+        expected: &mut Vec<Bytes>,
         may_wait: bool,
     ) -> Result<Option<Record>, Setback> {
         if let Some(record) = self.reads.get(&key) {
@@ -331,11 +385,31 @@ impl<'a> Run<'a> {
         }
         let is_failing = self.router.first_failing(&[self.router.partition_of(&key)?]).is_some();
         let wait = if may_wait && !is_failing { READ_WAIT_MAX } else { Duration::ZERO };
-        let Ok(record) = timeout(wait, read(self.router, &key, self.deadline)).await else {
-            return Err(Setback::SlowRead(key));
-        };
-        let record = record?;
-        self.reads.insert(key, record.clone())?;
+
+        let mut keys = std::mem::take(expected);
+        if keys.is_empty() && self.to_read.contains(&key) {
+            // The values were too large for one list.
+            keys = self.to_read.range(key.clone()..).cloned().collect();
+        }
+        if let Ok(record) = timeout(wait, self.fetch(&key, keys.clone())).await {
+            return record;
+        }
+        keys.push(key);
+        Err(Setback::SlowRead(keys))
+    }
+
+    async fn fetch(
+        &mut self,
+        key: &Bytes,
+        expected: Vec<Bytes>,
+    ) -> Result<Option<Record>, Setback> {
+        self.read_list(expected).await?;
+        if let Some(record) = self.reads.get(key) {
+            return Ok(record.clone());
+        }
+
+        let record = read(self.router, key, self.deadline).await?;
+        self.reads.insert(key.clone(), record.clone())?;
         Ok(record)
     }
 

@@ -41,6 +41,8 @@ pub struct Read {
     pub part: Part,
     pub consistency: ReadConsistency,
     pub omit: Omit,
+    /// If unset, a list that may omit keys fetches only versions and expiry times, and its values are empty.
+    pub with_values: bool,
     /// Where a read of several keys reserves memory for large values.
     pub response: Option<Arc<dyn ResponseBuffer>>,
     /// Whether rate limits apply.
@@ -78,6 +80,7 @@ impl Read {
             part: Part::Value,
             consistency: ReadConsistency::Linearizable,
             omit: Omit::Nothing,
+            with_values: true,
             response: None,
             is_limited: true,
         }
@@ -289,7 +292,7 @@ impl Router {
 
     async fn read_several(
         self: &Arc<Self>,
-        Read { keys, part, consistency, omit, response, .. }: Read,
+        Read { keys, part, consistency, omit, with_values, response, .. }: Read,
         options: RequestOptions,
     ) -> Result<Items, RequestError> {
         let first = keys.first().ok_or(RequestError::KeyLength { bytes: 0 })?;
@@ -300,7 +303,7 @@ impl Router {
         let rows = match omit {
             Omit::Nothing => self.read_all(&keys, &part, &allowance).await?,
             Omit::Unavailable | Omit::UnavailableOrLarge => {
-                let list = list_read(keys, consistency, omit);
+                let list = list_read(keys, with_values, consistency, omit);
                 driver::read_list(&**self, &list, &allowance).await?
             }
         };
@@ -356,8 +359,13 @@ impl Router {
     }
 }
 
-fn list_read(keys: List<Bytes>, consistency: ReadConsistency, omit: Omit) -> ListRead {
-    let keys = keys.into_iter().map(|key| KeyRequest { key, with_value: true }).collect();
+fn list_read(
+    keys: List<Bytes>,
+    with_value: bool,
+    consistency: ReadConsistency,
+    omit: Omit,
+) -> ListRead {
+    let keys = keys.into_iter().map(|key| KeyRequest { key, with_value }).collect();
     let mode = match consistency {
         ReadConsistency::Snapshot => ListMode::OneInstant,
         ReadConsistency::Linearizable | ReadConsistency::Stale => ListMode::EachKey,

@@ -5,5 +5,6 @@ pub mod dated;
 pub mod fatal;
 pub mod listen;
 pub mod memory;
+pub mod response_reservation;
 pub mod stall;
 pub(crate) mod threads;

@@ -41,7 +41,10 @@ pub(super) fn scan_options(
 
         let Some(operand) = options.next() else { return syntax() };
         match &word.to_ascii_lowercase()[..] {
-            b"match" => scan.pattern = Some(pattern(operand)?).filter(|pattern| pattern != "*"),
+            b"match" => {
+                let pattern = pattern(operand).or_else(|error| arguments.unsupported(error))?;
+                scan.pattern = Some(pattern).filter(|pattern| pattern != "*");
+            }
             b"count" => match number(operand)? {
                 ..1 => return syntax(),
                 count => scan.count = u32::try_from(count).unwrap_or(u32::MAX),

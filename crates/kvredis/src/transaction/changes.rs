@@ -1,6 +1,6 @@
 //! The changes of pipelined commands. Each has its own event, even if a later command overwrites it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvcore::partition::Change;
@@ -10,10 +10,13 @@ pub(super) struct Changes {
     all: Vec<(Bytes, Change)>,
     /// How many of them belong to finished transactions.
     kept: usize,
+    /// The keys of the changes, each with the index of its first change.
+    first_of_key: BTreeMap<Bytes, usize>,
 }
 
 impl Changes {
     pub fn push(&mut self, key: Bytes, change: Change) {
+        self.first_of_key.entry(key.clone()).or_insert(self.all.len());
         self.all.push((key, change));
     }
 
@@ -23,10 +26,11 @@ impl Changes {
 
     pub fn roll_back(&mut self) {
         self.all.truncate(self.kept);
+        self.first_of_key.retain(|_, index| *index < self.kept);
     }
 
-    pub fn keys(&self) -> BTreeSet<Bytes> {
-        self.all.iter().map(|(key, _)| key.clone()).collect()
+    pub fn contains(&self, key: &Bytes) -> bool {
+        self.first_of_key.contains_key(key)
     }
 
     /// Returns the changes of each key, in order.
@@ -40,6 +44,6 @@ impl Changes {
 
     /// Returns how many writes the changes need beyond one for each key.
     pub fn extra_writes(&self) -> usize {
-        self.all.len() - self.by_key().len()
+        self.all.len() - self.first_of_key.len()
     }
 }

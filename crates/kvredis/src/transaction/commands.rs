@@ -1,12 +1,13 @@
 //! Executes the commands of a transaction, and the commands that its scripts call.
 
 use bytes::Bytes;
+use kvcore::cluster::Scopes;
 use kvcore::partition::{Action, Condition, Limits, Write};
 use placement::share_tag;
 
 use super::edits::edit;
 use super::workspace::Workspace;
-use super::{Guard, QuotaCheck, Scope, Stop, Transaction};
+use super::{Guard, QuotaCheck, Scope, Stop};
 use crate::call::{Call, Combine, CopyOrRename, Eval};
 use crate::database::Database;
 use crate::hash::is_hash;
@@ -18,10 +19,12 @@ use crate::{rejection, strings};
 
 pub(super) struct Executor<'e, 'a> {
     pub workspace: &'e mut Workspace<'a>,
-    pub transaction: &'e Transaction,
+    /// The scopes of the client's token.
+    pub scopes: Option<&'e Scopes>,
     pub rejected: &'e mut Vec<&'static str>,
     pub guard: &'e Guard<'e>,
     pub scope: Scope,
+    pub anchor: Option<Bytes>,
     pub quotas: Option<&'e QuotaCheck<'a>>,
 }
 
@@ -63,7 +66,7 @@ impl Executor<'_, '_> {
     }
 
     pub fn require_tag(&self, key: &Bytes) -> Result<(), Stop> {
-        match &self.transaction.anchor {
+        match &self.anchor {
             _ if self.scope == Scope::AnyKeys => Ok(()),
             None => Err(Stop::NeedsAnchor(key.clone())),
             Some(anchor) if share_tag(anchor, key) => Ok(()),
@@ -94,9 +97,9 @@ impl Executor<'_, '_> {
         let mut stop = None;
         let mut unsupported = Unsupported::default();
         let mut host = |words: &[Bytes]| {
-            let reply = self
-                .check_guard()
-                .and_then(|()| self.called_by_script(words, origin, is_read_only, &mut unsupported));
+            let reply = self.check_guard().and_then(|()| {
+                self.called_by_script(words, origin, is_read_only, &mut unsupported)
+            });
             reply.map_err(|cause| {
                 stop = Some(cause);
                 Halt(Reply::Null)
@@ -107,7 +110,9 @@ impl Executor<'_, '_> {
             (Some(stop), _) => Err(stop),
             (None, Err(Halt(error))) => Err(Stop::Rejected(error)),
             // The application has never seen Redis stop at this point, so it cannot expect partial writes.
-            (None, Ok(ending)) if unsupported.explains(&ending) => Err(Stop::Rejected(ending.reply)),
+            (None, Ok(ending)) if unsupported.explains(&ending) => {
+                Err(Stop::Rejected(ending.reply))
+            }
             (None, Ok(ending)) => Ok(ending.reply),
         }
     }
@@ -167,7 +172,7 @@ impl Executor<'_, '_> {
     /// Executes any command except a script.
     fn command(&mut self, call: Call) -> Result<Reply, Stop> {
         for used in call.key_uses() {
-            if !self.transaction.scopes.as_ref().is_none_or(|scopes| used.is_allowed(scopes)) {
+            if !self.scopes.is_none_or(|scopes| used.is_allowed(scopes)) {
                 return Ok(Reply::Error(strings::FORBIDDEN.to_owned()));
             }
             if !(1..=Limits::KEY_BYTES_MAX).contains(&used.key.len()) {
@@ -193,11 +198,15 @@ impl Executor<'_, '_> {
             Call::Immediate(reply) => Ok(reply),
             Call::Key(operation) => self.operation(&operation),
             Call::Keys(operations, combine) => {
+                self.workspace.expect_reads(operations.iter().map(|operation| &operation.key));
                 let replies = operations.iter().map(|operation| self.operation(operation));
                 Ok(Combine::replies(combine, replies.collect::<Result<_, _>>()?))
             }
             Call::MultiSet(multi_set) => {
                 let only_new = multi_set.only_new;
+                if only_new {
+                    self.workspace.expect_reads(multi_set.pairs.iter().map(|(key, _)| key));
+                }
                 Ok(match self.write(multi_set.writes())? {
                     Ok(event) if only_new => Reply::flag(matches!(event, Event::Written(_))),
                     Ok(_) => Reply::OK,

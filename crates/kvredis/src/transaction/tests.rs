@@ -26,7 +26,8 @@ impl Interpreter for Commands {
     ) -> Result<Ending, Halt> {
         let mut ending = Ending { reply: Reply::Null, source: ErrorSource::Script };
         for command in script.code().split(|byte| *byte == b';') {
-            let words: Vec<_> = command.split(|it| *it == b',').map(Bytes::copy_from_slice).collect();
+            let words: Vec<_> =
+                command.split(|it| *it == b',').map(Bytes::copy_from_slice).collect();
             let (reply, source) = match command {
                 b"halt" => return Err(Halt(Reply::error("halted"))),
                 b"fail" => (Reply::error("failed"), ErrorSource::Script),
@@ -324,9 +325,14 @@ fn a_script_that_fails_on_an_unsupported_command_writes_nothing() {
 
 #[test]
 fn a_script_keeps_its_writes_if_redis_would_fail_too_or_if_it_recovers() {
-    for rest in
-        ["nosuch", "fail", "subscribe,a", "hget,{t}a,f", "sadd,{t}s,1;hget,{t}a,f", "sadd,{t}s,1;ping"]
-    {
+    for rest in [
+        "nosuch",
+        "fail",
+        "subscribe,a",
+        "hget,{t}a,f",
+        "sadd,{t}s,1;hget,{t}a,f",
+        "sadd,{t}s,1;ping",
+    ] {
         let mut partition = Partition::new();
         let verdict = partition.run(&[&format!("EVAL set,{{t}}a,1;{rest} 0")]);
 

@@ -36,6 +36,9 @@ pub struct Unreadable;
 /// Reads the current record of a stored key, with its expiry in wall time.
 pub type Source<'a> = dyn FnMut(&Bytes) -> Result<Option<Record>, Unreadable> + 'a;
 
+/// Receives keys that the [`Source`] is about to be asked for, so that it can fetch them together.
+pub type ReadHint<'a> = dyn Fn(Vec<Bytes>) + 'a;
+
 type Rows = BTreeMap<Bytes, Option<Record>>;
 
 /// Three layers of records. A lookup tries `pending`, then `kept`, then `read`.
@@ -46,8 +49,12 @@ struct Layers {
     kept: Rows,
     /// The writes of the running transaction.
     pending: Rows,
-    /// The bytes of the keys and values in `pending`.
+    /// The bytes of the keys and values in each layer.
+    read_bytes: usize,
+    kept_bytes: usize,
     pending_bytes: usize,
+    /// The number of keys that are in `kept`, but not in `read`.
+    kept_unread: usize,
 }
 
 struct ChangedKey {
@@ -61,6 +68,7 @@ struct ChangedKey {
 pub(super) struct Workspace<'a> {
     context: Context,
     source: &'a mut Source<'a>,
+    pub read_hint: Option<&'a ReadHint<'a>>,
     layers: Layers,
     /// The values that the running transaction works on.
     pub drafts: Drafts,
@@ -82,6 +90,7 @@ impl<'a> Workspace<'a> {
         Self {
             context,
             source,
+            read_hint: None,
             layers,
             drafts,
             loaded,
@@ -111,6 +120,16 @@ impl<'a> Workspace<'a> {
         }
     }
 
+    /// Announces that these keys are about to be read.
+    pub fn expect_reads<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) {
+        let Some(hint) = self.read_hint else { return };
+        let unknown = keys.filter(|key| self.layers.row(key).is_none());
+        let unknown: Vec<Bytes> = unknown.take(KEYS_MAX).cloned().collect();
+        if unknown.len() > 1 {
+            hint(unknown);
+        }
+    }
+
     /// Returns the lifetime with which a copy of the key's record must be written.
     pub fn lifetime(&self, key: &Bytes, record: &Record) -> Lifetime {
         self.ttls.lifetime(key, record)
@@ -127,12 +146,15 @@ impl<'a> Workspace<'a> {
         let record = (self.source)(&key).map_err(|Unreadable| Stop::Unreadable)?;
         let is_expired = record.as_ref().is_some_and(|it| !it.head().is_live(self.context.now_ms));
         self.has_expired |= is_expired;
-        self.layers.read.insert(key.clone(), record.filter(|_| !is_expired));
+
+        let record = record.filter(|_| !is_expired);
+        self.layers.read_bytes += row_bytes(&key, record.as_ref());
+        self.layers.read.insert(key.clone(), record);
         self.loaded.push(key);
         if self.layers.read.len() > KEYS_MAX {
             return Err(too_many_keys());
         }
-        match bytes_of(&self.layers.read) {
+        match self.layers.read_bytes {
             ..=READ_BYTES_MAX => Ok(()),
             _ => Err(exceeds("read", READ_BYTES_MAX, "bytes")),
         }
@@ -179,20 +201,25 @@ impl<'a> Workspace<'a> {
     /// Gives the writes of earlier transactions their own events, which a pipeline would otherwise
     /// overwrite.
     pub fn begin_pipeline(&mut self) {
-        let listed = self.changes.keys();
-        let unlisted = self.layers.kept.iter().filter(|(key, _)| !listed.contains(*key));
-
-        for (key, record) in unlisted {
-            self.changes.push(key.clone(), change_to(record.as_ref(), self.context.now_ms));
+        for (key, record) in &self.layers.kept {
+            if !self.changes.contains(key) {
+                self.changes.push(key.clone(), change_to(record.as_ref(), self.context.now_ms));
+            }
         }
     }
 
     /// Keeps a `MULTI` or a script from overwriting the events of earlier pipelines.
     pub fn end_atomic_transaction(&mut self) {
-        let listed = self.changes.keys();
-        let overwritten = self.layers.pending.iter().filter(|(key, _)| listed.contains(*key));
+        for (key, record) in &self.layers.pending {
+            if self.changes.contains(key) {
+                self.changes.push(key.clone(), change_to(record.as_ref(), self.context.now_ms));
+            }
+        }
+    }
 
-        for (key, record) in overwritten {
+    /// Gives a pipelined `MULTI` or script the events that it would have alone: one for each key.
+    pub fn end_pipelined_transaction(&mut self) {
+        for (key, record) in &self.layers.pending {
             self.changes.push(key.clone(), change_to(record.as_ref(), self.context.now_ms));
         }
     }
@@ -248,14 +275,12 @@ impl<'a> Workspace<'a> {
 
     /// Checks that the running transaction fits in the batch. Its drafts must be closed.
     pub fn check_size(&self) -> Result<(), Stop> {
-        let Layers { read, kept, pending, pending_bytes } = &self.layers;
-        let unread = |key: &&Bytes| !read.contains_key(*key);
-        let new = pending.keys().filter(|key| !kept.contains_key(*key));
-        let extra_writes = self.changes.extra_writes();
-        if extra_writes + read.len() + kept.keys().chain(new).filter(unread).count() > KEYS_MAX {
+        let layers = &self.layers;
+        let keys = layers.read.len() + layers.kept_unread + layers.pending_unread();
+        if keys + self.changes.extra_writes() > KEYS_MAX {
             return Err(too_many_keys());
         }
-        self.check_written(bytes_of(kept) + pending_bytes)
+        self.check_written(layers.kept_bytes + layers.pending_bytes)
     }
 
     fn check_pending(&self) -> Result<(), Stop> {
@@ -275,10 +300,9 @@ impl<'a> Workspace<'a> {
 
     /// Ends the running transaction and keeps its writes. Returns whether it wrote anything.
     pub fn keep(&mut self) -> bool {
-        let pending = mem::take(&mut self.layers.pending);
-        let has_written = !pending.is_empty();
-        self.layers.kept.extend(pending);
-        (self.layers.pending_bytes, self.drafts) = Default::default();
+        let has_written = !self.layers.pending.is_empty();
+        self.layers.keep_pending();
+        self.drafts = Drafts::default();
         self.loaded.clear();
         self.changed = None;
         self.changes.keep();
@@ -292,7 +316,9 @@ impl<'a> Workspace<'a> {
         self.changes.roll_back();
         (self.layers.pending_bytes, self.drafts) = Default::default();
         for key in self.loaded.drain(..) {
-            self.layers.read.remove(&key);
+            if let Some(record) = self.layers.read.remove(&key) {
+                self.layers.read_bytes -= row_bytes(&key, record.as_ref());
+            }
         }
     }
 
@@ -335,10 +361,6 @@ fn change_to(record: Option<&Record>, now_ms: u64) -> Change {
     if exists { Change::Put } else { Change::Deleted }
 }
 
-fn bytes_of(rows: &Rows) -> usize {
-    rows.iter().map(|(key, record)| row_bytes(key, record.as_ref())).sum()
-}
-
 fn row_bytes(key: &[u8], record: Option<&Record>) -> usize {
     key.len() + record.map_or(0, |record| record.value.len())
 }
@@ -354,6 +376,27 @@ fn exceeds(verb: &str, limit: usize, unit: &str) -> Stop {
 }
 
 impl Layers {
+    fn row(&self, key: &[u8]) -> Option<&Option<Record>> {
+        [&self.pending, &self.kept, &self.read].into_iter().find_map(|rows| rows.get(key))
+    }
+
+    /// Returns the number of keys that are only in `pending`.
+    fn pending_unread(&self) -> usize {
+        let is_new = |key: &&Bytes| !self.kept.contains_key(*key) && !self.read.contains_key(*key);
+        self.pending.keys().filter(is_new).count()
+    }
+
+    fn keep_pending(&mut self) {
+        self.kept_unread += self.pending_unread();
+        self.kept_bytes += mem::take(&mut self.pending_bytes);
+
+        for (key, record) in mem::take(&mut self.pending) {
+            if let Some(before) = self.kept.insert(key.clone(), record) {
+                self.kept_bytes -= row_bytes(&key, before.as_ref());
+            }
+        }
+    }
+
     fn set_pending(&mut self, key: Bytes, record: Option<Record>) {
         self.pending_bytes += row_bytes(&key, record.as_ref());
         if let Some(before) = self.pending.insert(key.clone(), record) {
@@ -371,8 +414,7 @@ impl Records for Layers {
     }
 
     fn record(&self, key: &[u8]) -> Result<Option<Record>, Bytes> {
-        let found = [&self.pending, &self.kept, &self.read].into_iter().find_map(|it| it.get(key));
-        found.cloned().ok_or_else(|| Bytes::copy_from_slice(key))
+        self.row(key).cloned().ok_or_else(|| Bytes::copy_from_slice(key))
     }
 
     fn put(&mut self, key: Bytes, record: Record) {

@@ -16,12 +16,12 @@ use super::key_params::{TimeoutHeader, WriteHeaders};
 use super::operations::{Operations, check_ttl_header_is_unused, in_operation, parse_all};
 use crate::frontend::auth::Caller;
 use crate::frontend::rejection::{ApiError, request_rejection};
-use crate::frontend::response_reservation::ResponseReservation;
 use crate::http::server::app::App;
 use crate::http::server::extract::{NoParams, Params};
 use crate::http::server::raw_values::Format;
 use crate::http::server::responses;
 use crate::replica::sizes::check_write;
+use crate::runtime::response_reservation::ResponseReservation;
 
 /// Execute a transaction.
 ///

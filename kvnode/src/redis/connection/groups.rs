@@ -4,15 +4,14 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvredis::pipeline::{Group, GroupKind, MEAN_REPLY_BYTES_MAX};
+use kvredis::pipeline::{Group, GroupKind, MEAN_REPLY_BYTES_MAX, Unit};
 use kvredis::transaction::Step;
-use kvredis::{Operation, Reply};
+use kvredis::{Call, Reply};
 
 use super::Connection;
 use super::plan::LOOK_AHEAD_BYTES;
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
 use crate::observability::metrics::RedisOperation;
-use crate::redis::pipeline::PipelinedCommand;
 use crate::redis::transactions::Transactions;
 
 impl Connection {
@@ -21,7 +20,7 @@ impl Connection {
     pub(super) async fn execute_group(
         &mut self,
         group: Group,
-        current: &Operation,
+        current: &Call,
         words: &[Bytes],
         client: Transactions<'_>,
     ) -> bool {
@@ -33,13 +32,15 @@ impl Connection {
         let admitted_at = Instant::now();
         self.running = 0;
 
-        let step = Step { database: self.session.database, words: words.to_vec() };
-        let mut commands = vec![(current.clone(), step)];
-        commands.extend(self.peek_commands().take(group.commands.len() - 1));
-        let writes = commands.iter().filter(|(operation, _)| operation.writes()).count();
-        self.pipelines_writes |= writes > 0;
+        let units: Vec<Unit> = self.peek_units(current, words, group.commands.len()).collect();
+        let operations = operations_of(&units);
+        if units.iter().any(Unit::writes) {
+            self.pipelines_writes = true;
+            self.note_writer();
+        }
 
-        let Some(ticket) = ticket.filter(|_| self.has_memory_for_replies(&commands)) else {
+        let can_run = !units.is_empty() && self.has_memory_for_replies(&units, operations.len());
+        let Some(ticket) = ticket.filter(|_| can_run) else {
             self.plan.note_result(&group, 0, Duration::ZERO);
             return false;
         };
@@ -52,12 +53,12 @@ impl Connection {
 
         // The commands leave the input while they run, or a shutdown would report them as not executed.
         let input = self.input.clone();
-        let count = commands.len();
+        let count = operations.len();
         self.skip_requests(count - 1);
         self.running = count;
         let client = Transactions { ticket: &ticket, deadline, ..client };
         let quotas = self.quotas();
-        let executed = client.execute_group(group.kind, commands, &quotas);
+        let executed = client.execute_group(group.kind, units, &quotas);
         let replies = self.socket.during(pin!(ticket.run(executed))).await;
         self.running = 0;
 
@@ -71,22 +72,37 @@ impl Connection {
             return false;
         }
 
-        // Only a group without writes is executed in part.
-        let counts = [(RedisOperation::Write, writes), (RedisOperation::Read, executed - writes)];
+        let executed = &operations[..executed];
+        let counts = [RedisOperation::Write, RedisOperation::Read, RedisOperation::Other]
+            .map(|kind| (kind, executed.iter().filter(|it| **it == kind).count()));
         self.note_finished(client.caller, &words[0], &counts, started);
         self.push_all(replies);
         true
     }
 
-    /// Parses the single-key commands that follow the current command.
-    pub(super) fn peek_commands(&self) -> impl Iterator<Item = PipelinedCommand> {
+    /// Parses the units that begin with the current command, within a number of requests.
+    pub(super) fn peek_units(
+        &self,
+        current: &Call,
+        words: &[Bytes],
+        requests_max: usize,
+    ) -> impl Iterator<Item = Unit> {
         let database = self.session.database;
         let input = &self.input[..self.input.len().min(LOOK_AHEAD_BYTES)];
 
-        self.parser.peek(input).map_while(move |words| {
+        // Peeking copies the input, so it waits until a later request is needed.
+        let later = std::iter::once_with(move || self.parser.peek(input)).flatten();
+        let later = later.map_while(move |words| {
             let call = self.server.parse(&words, database).ok()?;
-            Some((call.single_operation()?.clone(), Step { database, words }))
-        })
+            Some((call, Step { database, words }))
+        });
+        let current = (current.clone(), Step { database, words: words.to_vec() });
+        let mut requests = std::iter::once(current).chain(later).take(requests_max);
+
+        // Only the connection's own `EXEC` checks and ends a `WATCH`.
+        let is_watching = self.session.multi.is_watching();
+        std::iter::from_fn(move || Unit::take(&mut requests))
+            .take_while(move |unit| !(is_watching && unit.is_multi()))
     }
 
     fn skip_requests(&mut self, count: usize) {
@@ -96,10 +112,9 @@ impl Connection {
         }
     }
 
-    fn has_memory_for_replies(&self, commands: &[PipelinedCommand]) -> bool {
-        let returns_values = commands.iter().any(|(operation, _)| operation.reads());
-        !returns_values
-            || self.quotas().responses.try_admit(commands.len() * MEAN_REPLY_BYTES_MAX).is_some()
+    fn has_memory_for_replies(&self, units: &[Unit], requests: usize) -> bool {
+        !units.iter().any(Unit::returns_values)
+            || self.quotas().responses.try_admit(requests * MEAN_REPLY_BYTES_MAX).is_some()
     }
 
     fn push_all(&mut self, replies: Vec<Reply>) {
@@ -111,4 +126,15 @@ impl Connection {
             self.push(reply, memory.take());
         }
     }
+}
+
+/// Returns how each request of some units is counted.
+fn operations_of(units: &[Unit]) -> Vec<RedisOperation> {
+    let mut operations = Vec::with_capacity(units.len());
+    for unit in units {
+        let is_write = unit.is_multi() || unit.writes();
+        operations.extend(std::iter::repeat_n(RedisOperation::Other, unit.requests() - 1));
+        operations.push(if is_write { RedisOperation::Write } else { RedisOperation::Read });
+    }
+    operations
 }

@@ -6,9 +6,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::FutureExt;
-use kvredis::Operation;
-use kvredis::pipeline::{self, AcrossTags, Candidate, Group};
+use kvcore::Level;
+use kvredis::Call;
+use kvredis::pipeline::{self, AcrossTags, Candidate, Group, Unit};
 use kvredis::transaction::KEYS_MAX;
 use retry::Backoff;
 
@@ -16,8 +18,8 @@ use super::Connection;
 use super::input::READ_BYTES_MAX;
 use crate::admission::Ticket;
 use crate::frontend::auth::Caller;
-use crate::redis::keys::Keys;
 use crate::redis::pipeline::Pipeline;
+use crate::redis::transactions::Transactions;
 use crate::replica::sizes::check_key;
 use crate::runtime::memory::Permit;
 
@@ -94,31 +96,44 @@ impl Plan {
 
 impl Connection {
     /// Returns the group that begins with the current command, if any.
-    pub(super) fn next_group(&mut self, current: &Operation, caller: &Caller) -> Option<Group> {
-        let is_ordered = self.server.options.pipeline == Pipeline::Ordered;
-        if !is_ordered || self.input.is_empty() || self.session.multi.is_open() {
+    pub(super) fn next_group(
+        &mut self,
+        current: &Call,
+        words: &[Bytes],
+        caller: &Caller,
+    ) -> Option<Group> {
+        if self.input.is_empty() || self.session.multi.is_open() || !Unit::can_begin_with(current) {
+            return None;
+        }
+        let is_parallel = self.server.options.pipeline == Pipeline::Parallel;
+        if is_parallel && current.single_operation().is_some() {
             return None;
         }
 
-        if current.writes() && self.plan.writer.is_none() {
-            self.plan.writer = Some(Arc::clone(&self.server.pipelining_writers));
+        if current.writes() {
+            self.note_writer();
         }
         if self.replies >= self.plan.end && self.should_plan(current) {
             self.fill_input(READ_BYTES_MAX);
             if self.reserve_look_ahead(current) {
                 self.fill_input(LOOK_AHEAD_BYTES);
             }
-            self.plan_groups(current, caller);
+            self.plan_groups(current, words, caller);
         }
         self.plan.take_group(self.replies)
     }
 
-    fn should_plan(&self, current: &Operation) -> bool {
+    /// Counts the connection among those that pipeline writes, until it is idle.
+    pub(super) fn note_writer(&mut self) {
+        self.plan.writer.get_or_insert_with(|| Arc::clone(&self.server.pipelining_writers));
+    }
+
+    fn should_plan(&self, current: &Call) -> bool {
         let is_slow = self.server.frontend.service().views().with(|view| {
-            view.is_some_and(|view| {
-                let is_remote =
-                    || !self.server.transactions.leads(view.ring.partition_of(&current.key));
-                current.writes() || is_remote()
+            view.is_some_and(|view| match current.single_operation() {
+                Some(operation) if operation.writes() => true,
+                Some(read) => !self.server.transactions.leads(view.ring.partition_of(&read.key)),
+                None => view.state.level >= Level::PIPELINED_TRANSACTIONS,
             })
         });
         is_slow && Instant::now() >= self.plan.paused_until
@@ -135,8 +150,9 @@ impl Connection {
 
     /// Reserves a larger input buffer for a bulk load, whose transactions have a fixed cost in each
     /// partition. Returns whether to use it.
-    fn reserve_look_ahead(&mut self, current: &Operation) -> bool {
-        let is_bulk_load = current.writes() && self.input.len() >= READ_BYTES_MAX / 2;
+    fn reserve_look_ahead(&mut self, current: &Call) -> bool {
+        let may_write = current.writes() || current.single_operation().is_none();
+        let is_bulk_load = may_write && self.input.len() >= READ_BYTES_MAX / 2;
         let is_uncontended =
             self.plan.window == KEYS_MAX && self.across_tags() == AcrossTags::IfFaster;
         if !is_bulk_load || !is_uncontended {
@@ -149,47 +165,55 @@ impl Connection {
         self.plan.input_memory.is_some()
     }
 
-    fn plan_groups(&mut self, current: &Operation, caller: &Caller) {
-        let candidates = self.candidates(current, caller);
+    fn plan_groups(&mut self, current: &Call, words: &[Bytes], caller: &Caller) {
+        let candidates = self.candidates(current, words, caller);
         let groups = pipeline::plan(&candidates, self.across_tags());
 
-        let first = self.replies;
+        // The number of each candidate's first request.
+        let mut numbers = Vec::with_capacity(candidates.len() + 1);
+        let mut end = self.replies;
+        for candidate in &candidates {
+            numbers.push(end);
+            end += candidate.unit.requests();
+        }
+        numbers.push(end);
+
         let numbered = |group: Group| Group {
-            commands: first + group.commands.start..first + group.commands.end,
+            commands: numbers[group.commands.start]..numbers[group.commands.end],
             ..group
         };
         self.plan.groups = groups.into_iter().map(numbered).collect();
-        self.plan.end = first + candidates.len();
+        self.plan.end = end;
         self.plan.window = KEYS_MAX.min(2 * self.plan.window);
     }
 
-    /// Returns the next commands, up to the first that must run alone.
-    fn candidates(&self, current: &Operation, caller: &Caller) -> Vec<Candidate> {
+    /// Returns the next units, up to the first that must run alone.
+    fn candidates(&self, current: &Call, words: &[Bytes], caller: &Caller) -> Vec<Candidate> {
         let server = &*self.server;
         let service = server.frontend.service();
         let Some(view) = service.view() else { return Vec::new() };
-        let keys = Keys::new(&server.frontend, caller, Ticket::NONE);
+        let deadline = server.next_deadline();
+        let client = Transactions { server, caller, ticket: Ticket::NONE, deadline };
+        let keys = client.keys();
+        let has_segments = view.state.level >= Level::PIPELINED_TRANSACTIONS;
 
-        let candidate = |operation: Operation| {
-            let key = &operation.key;
-            let may_group = check_key(key).is_ok()
-                && keys.require_operation(&operation).is_ok()
-                && service.may_group(key)
+        let candidate = |unit: Unit| {
+            let key = unit.key();
+            let may_group = (has_segments || matches!(unit, Unit::Key(..)))
+                && check_key(key).is_ok()
+                && client.is_allowed(&keys, &unit)
+                && unit.key_uses().iter().all(|used| service.may_group(used.key))
                 && !service.is_failing(key);
 
             let partition = view.ring.partition_of(key);
             let is_remote = !server.transactions.leads(partition);
-            may_group.then_some(Candidate { operation, partition, is_remote })
+            may_group.then_some(Candidate { unit, partition, is_remote })
         };
-
-        let later = std::iter::once_with(|| self.peek_commands()).flatten();
-        let operations =
-            std::iter::once(current.clone()).chain(later.map(|(operation, _)| operation));
 
         let mut candidates = Vec::new();
         let mut batch_writes = 0;
-        for candidate in operations.map_while(candidate) {
-            batch_writes += candidate.operation.batch_writes_max();
+        for candidate in self.peek_units(current, words, usize::MAX).map_while(candidate) {
+            batch_writes += candidate.unit.batch_writes_max();
             if batch_writes > self.plan.window {
                 break;
             }

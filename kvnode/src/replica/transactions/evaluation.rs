@@ -11,7 +11,7 @@ use kvredis::transaction::{NotRun, Round, Scope, Transaction, Unreadable, Verdic
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout_at;
 
-use super::timed_out;
+use super::{GROUP_TIME_MAX, timed_out};
 use crate::observability::rejections;
 use crate::replica::store::LocalStore;
 use crate::runtime::clock::cutoff;
@@ -21,8 +21,17 @@ use crate::runtime::memory::Permit;
 #[derive(Clone, Debug)]
 pub(crate) struct RemoteSource {
     pub known: Arc<BTreeMap<Bytes, Option<Record>>>,
-    /// Receives the other keys. Dropping a key's sender stops the transaction.
-    pub requests: mpsc::UnboundedSender<(Bytes, oneshot::Sender<Option<Record>>)>,
+    /// Receives the other keys.
+    pub requests: mpsc::UnboundedSender<SourceRequest>,
+}
+
+/// What a running transaction asks of its node.
+#[derive(Debug)]
+pub(crate) enum SourceRequest {
+    /// Returns a key's record. Dropping the sender stops the transaction.
+    Read(Bytes, oneshot::Sender<Option<Record>>),
+    /// A command is about to read these keys.
+    Expect(Vec<Bytes>),
 }
 
 impl RemoteSource {
@@ -31,12 +40,20 @@ impl RemoteSource {
         Self { known: Arc::default(), requests: mpsc::unbounded_channel().0 }
     }
 
+    fn expect(&self, mut keys: Vec<Bytes>) {
+        keys.retain(|key| !self.known.contains_key(key));
+        if !keys.is_empty() {
+            // If nobody listens, the next read fails.
+            let _ = self.requests.send(SourceRequest::Expect(keys));
+        }
+    }
+
     fn read_blocking(&self, key: &Bytes) -> Result<Option<Record>, Unreadable> {
         if let Some(record) = self.known.get(key) {
             return Ok(record.clone());
         }
         let (reply, record) = oneshot::channel();
-        self.requests.send((key.clone(), reply)).map_err(|_| Unreadable)?;
+        self.requests.send(SourceRequest::Read(key.clone(), reply)).map_err(|_| Unreadable)?;
         record.blocking_recv().map_err(|_| Unreadable)
     }
 }
@@ -81,9 +98,14 @@ impl LocalStore {
             let source = source.clone();
             let quotas = self.quotas.clone();
             let run = move || {
-                let mut source = |key: &Bytes| source.read_blocking(key);
-                let mut round = Round::new(context, &mut source)
+                let began = Instant::now();
+                let is_overdue = || began.elapsed() >= GROUP_TIME_MAX;
+                let hint = |keys: Vec<Bytes>| source.expect(keys);
+                let mut read = |key: &Bytes| source.read_blocking(key);
+                let mut round = Round::new(context, &mut read)
                     .with_scope(scope)
+                    .with_time_limit(&is_overdue)
+                    .with_read_hint(&hint)
                     .with_quotas(quotas.for_round());
                 let needs_more_memory = Cell::new(false);
                 let guard = |extra_bytes| {
@@ -94,6 +116,8 @@ impl LocalStore {
                 let ran = round.run(&transaction, &mut interpreter, &guard);
                 rejections::note_in_scripts(round.rejected());
                 match ran {
+                    // A group keeps its earlier segments, whatever has stopped the next one.
+                    Ok(ran) if ran.is_committed() => Some(Ok((ran.verdict, round.into_batch()))),
                     _ if interpreter.has_timed_out() => Some(Ok((timed_out(), Vec::new()))),
                     _ if needs_more_memory.get() || interpreter.needs_more_memory() => None,
                     Ok(ran) => Some(Ok((ran.verdict, round.into_batch()))),

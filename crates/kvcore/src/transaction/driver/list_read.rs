@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use placement::PartitionId;
 
+use super::passes::without_value;
 use super::{Allowance, Cluster, ResponseBuffer};
 use crate::partition::Limits;
 use crate::partition::transaction::Holder;
@@ -50,8 +51,8 @@ pub struct ListRead {
     pub value_bytes_max: usize,
 }
 
-/// For each key: `None` if it was omitted, or else its encoded record. A key whose value was not
-/// requested appears as absent.
+/// For each key: `None` if it was omitted, or else its encoded record. A value that was not
+/// requested is empty.
 pub type ListRecords = Vec<Option<Option<Bytes>>>;
 
 /// Reads keys. Values beyond a small size need the [`Allowance::response`].
@@ -223,7 +224,9 @@ impl<C: Cluster> ListReader<'_, C> {
         for Served { positions, snapshot } in self.served {
             let offset = snapshot.offset;
             for (position, key) in positions.into_iter().zip(snapshot.keys) {
-                records[position] = Some(key.record.map(|row| offset.encoded_to_wall(row)));
+                let head = key.head.filter(|_| key.is_live);
+                let row = key.record.or_else(|| head.map(without_value));
+                records[position] = Some(row.map(|row| offset.encoded_to_wall(row)));
             }
         }
         records

@@ -328,9 +328,6 @@ impl<C: Cluster> Reader<'_, C> {
     }
 
     fn fill_in_values(&self, reads: &mut [SnapshotRead], previous: &[SnapshotRead]) {
-        let empty = |RecordHead { version, expires_at_ms }| {
-            Record { version, expires_at_ms, content_type: None, value: Bytes::new() }.encode()
-        };
         let mut before = previous.iter().flat_map(|read| &read.keys);
         for key in reads.iter_mut().flat_map(|read| &mut read.keys) {
             let same = before.next().filter(|before| before.head == key.head);
@@ -339,7 +336,7 @@ impl<C: Cluster> Reader<'_, C> {
                     Values::Needed | Values::NeededUnlessHash => {
                         same.and_then(|it| it.record.clone())
                     }
-                    Values::Optional => key.head.map(empty),
+                    Values::Optional => key.head.map(without_value),
                 };
             }
         }
@@ -366,6 +363,11 @@ impl<C: Cluster> Drop for Reader<'_, C> {
     fn drop(&mut self) {
         self.resume_writes();
     }
+}
+
+/// Returns the encoded record of a key whose value was not fetched.
+pub(super) fn without_value(RecordHead { version, expires_at_ms }: RecordHead) -> Bytes {
+    Record { version, expires_at_ms, content_type: None, value: Bytes::new() }.encode()
 }
 
 fn holders(reads: &[SnapshotRead]) -> impl Iterator<Item = Holder> {

@@ -4,6 +4,9 @@ use kvcore::partition::Change;
 
 use super::*;
 use crate::operation::Effect;
+use crate::pipeline::group_transaction;
+use crate::pipeline::unit::tests::units;
+use crate::script::ScriptId;
 
 const COMMANDS: [&str; 20] = [
     "set KEY 1",
@@ -124,7 +127,98 @@ fn a_pipeline_and_a_multi_in_one_round_keep_their_events() {
     }
 }
 
+fn group(lines: &[&str]) -> Transaction {
+    group_transaction(&units(lines))
+}
+
+#[test]
+fn a_group_ends_before_the_first_transaction_that_is_stopped() {
+    let keys: String = (0..KEYS_MAX).map(|number| format!(",{{t}}{number}")).collect();
+    let large_reply = "setrange,{t}b,100000,x;get,{t}b";
+
+    for stop in ["halt", "lpush,{t}l,1", "get,other", &format!("mget{keys}"), large_reply] {
+        let stopped = format!("eval incr,{{t}}a;{stop} 1 {{t}}a");
+        let lines = ["incr {t}a", "eval incr,{t}a 1 {t}a", &stopped, "incr {t}a"];
+        let mut partition = Partition::new();
+
+        let (replies, events) = run_transaction(&mut partition, group(&lines));
+        assert_eq!(replies, [Reply::Number(1), Reply::Number(2)], "{stop:.20}");
+        assert_eq!(events.len(), 2, "{stop:.20}");
+
+        let verdicts = partition.round(&[group(&lines[2..])]);
+        assert!(!matches!(verdicts[0], Verdict::Committed(_)), "{stop:.20}");
+        assert_eq!(partition.read(b"{t}a").unwrap().value, "2", "{stop:.20}");
+    }
+}
+
+#[test]
+fn a_script_stays_on_its_tag_in_a_group_on_several_tags() {
+    let group = group(&["eval incr,a 1 a", "eval incr,b 1 b", "eval incr,c;incr,d 1 c"]);
+    let mut source = |_: &Bytes| Ok(None);
+    let mut round = Round::new(Partition::new().context(), &mut source).with_scope(Scope::AnyKeys);
+
+    let result = round.run(&group, &mut Commands, &|_| true).unwrap();
+
+    assert_eq!(result.verdict, committed([Reply::Number(1), Reply::Number(1)]));
+    assert_eq!(Vec::from_iter(round.into_batch().into_iter().map(|it| it.key)), ["a", "b"]);
+}
+
+#[test]
+fn an_overdue_group_ends_after_its_first_segment() {
+    let mut source = |_: &Bytes| Ok(None);
+    let is_overdue = || true;
+    let mut round =
+        Round::new(Partition::new().context(), &mut source).with_time_limit(&is_overdue);
+
+    let result = round.run(&group(&["eval incr,a 1 a"; 3]), &mut Commands, &|_| true);
+
+    assert_eq!(result.unwrap().verdict, committed([Reply::Number(1)]));
+}
+
+#[test]
+fn a_digest_refers_to_an_earlier_script_of_the_group() {
+    let by_digest = format!("evalsha {} 1 a", ScriptId::of(b"incr,a"));
+
+    let (replies, _) =
+        run_transaction(&mut Partition::new(), group(&["eval incr,a 1 a", &by_digest]));
+
+    assert_eq!(replies, [Reply::Number(1), Reply::Number(2)]);
+}
+
 proptest! {
+    #[test]
+    fn a_group_of_transactions_equals_its_single_transactions(
+        drawn in prop::collection::vec(prop::collection::vec((0..COMMANDS.len(), 0..2_usize), 1..4), 1..10),
+    ) {
+        let keys = ["{t}0", "{t}1"];
+        let line = |&(command, key): &(usize, usize)| COMMANDS[command].replace("KEY", keys[key]).replace("LONG", &"v".repeat(1500));
+
+        let mut single = Partition::new();
+        let mut requests = Vec::new();
+        let mut expected = (Vec::new(), Events::new());
+        for commands in &drawn {
+            let lines: Vec<String> = commands.iter().map(line).collect();
+            let (replies, events) = if let [only] = &lines[..] {
+                requests.push(only.clone());
+                run_alone(&mut single, only)
+            } else {
+                requests.extend([&["multi".to_owned()][..], &lines[..], &["exec".to_owned()][..]].concat());
+                run_transaction(&mut single, transaction(&Vec::from_iter(lines.iter().map(String::as_str))))
+            };
+            expected.0.extend(replies);
+            expected.1.extend(events);
+        }
+
+        let mut grouped = Partition::new();
+        let mut actual = run_transaction(&mut grouped, group(&Vec::from_iter(requests.iter().map(String::as_str))));
+        expected.1.sort_by_key(|(key, _)| key.clone());
+        actual.1.sort_by_key(|(key, _)| key.clone());
+        prop_assert_eq!(actual, expected);
+
+        let stored = |partition: &Partition| keys.map(|key| partition.read(key.as_bytes()).map(|it| (it.value, it.content_type, it.expires_at_ms)));
+        prop_assert_eq!(stored(&grouped), stored(&single));
+    }
+
     #[test]
     fn a_group_equals_its_single_commands(
         drawn in prop::collection::vec((0..COMMANDS.len(), 0..2_usize), 1..30),

@@ -1,4 +1,4 @@
-//! Lets a read of several keys reserve its share of the response buffer before it fetches large values.
+//! Lets a read of several keys reserve its share of a pool before it fetches large values.
 
 use std::sync::Arc;
 use std::time::Instant;
