@@ -51,6 +51,21 @@ def test_a_rejected_or_lost_request_is_sent_again_as_json() -> None:
         assert formats_sent(network, 2) == [JSON, RAW_VALUES, JSON]
 
 
+def test_a_response_can_arrive_in_pieces_of_any_size() -> None:
+    body = FROM_NEW_NODE.body + struct.pack(">II", 0, len(LARGE)) + LARGE
+    for size in range(1, len(body) + 1):
+        pieces = [body[start : start + size] for start in range(0, len(body), size)]
+        document = document_in(Answer(200, FROM_NEW_NODE.headers, pieces=pieces), "results")
+        assert document["results"][0]["value"] == LARGE
+
+
+def test_a_value_may_have_the_media_type_of_the_format(client: Client) -> None:
+    client.put("raw-type", LARGE, content_type=RAW_VALUES)
+    value = client.get("raw-type")
+    assert value is not None
+    assert value.data == LARGE
+
+
 def test_a_truncated_value_is_never_returned() -> None:
     body = FROM_NEW_NODE.body + struct.pack(">II", 0, 4) + b"abc"
     with pytest.raises(ValueError, match="ends within a value"):

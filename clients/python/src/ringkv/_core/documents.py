@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import json
 import struct
+from collections.abc import Sequence
 from typing import Any
 
 from .idempotency import Idempotency
@@ -55,18 +56,43 @@ def post(target: str, document: dict[str, Any], idempotency: Idempotency | None)
 
 def document_in(answer: Answer, items: str) -> Any:
     """Parses a response. A raw value becomes the `value` of its item in the list `items`, as bytes."""
-    body = answer.body
     if answer.headers.get("content-type") != RAW_VALUES:
-        return json.loads(body)
+        return json.loads(answer.body)
 
-    end = LENGTH.size + LENGTH.unpack_from(body)[0]
-    document = json.loads(body[LENGTH.size : end])
+    body = Reader(answer.pieces or [answer.body])
+    document = json.loads(body.read(*LENGTH.unpack(body.read(LENGTH.size))))
     listed = document[items]
-    while end < len(body):
-        index, length = PREFIX.unpack_from(body, end)
-        start = end + PREFIX.size
-        end = start + length
-        listed[index]["value"] = body[start:end]
-    if end > len(body):
-        raise ValueError("the response ends within a value")
+    while body.left:
+        index, length = PREFIX.unpack(body.read(PREFIX.size))
+        listed[index]["value"] = body.read(length)
     return document
+
+
+class Reader:
+    """Reads a body that has arrived in pieces."""
+
+    def __init__(self, pieces: Sequence[bytes]) -> None:
+        self.left = sum(map(len, pieces))
+        self._pieces = iter(pieces)
+        self._piece = b""
+        self._offset = 0
+
+    def read(self, size: int) -> bytes:
+        """Returns the next bytes."""
+        if size > self.left:
+            raise ValueError("the response ends within a value")
+        self.left -= size
+
+        start, end = self._offset, self._offset + size
+        if end <= len(self._piece):
+            self._offset = end
+            return self._piece[start:end]
+
+        parts = []
+        while end > len(self._piece):
+            parts.append(memoryview(self._piece)[start:])
+            start, end = 0, end - len(self._piece)
+            self._piece = next(self._pieces)
+        parts.append(memoryview(self._piece)[:end])
+        self._offset = end
+        return b"".join(parts)

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from importlib import import_module
 from importlib.util import find_spec
 
-from .._core.wire import Answer
+from .._core.wire import RAW_VALUES, Answer
 
 HEAD_BYTES_MAX = 100 << 10
 # Most responses have these, and the client never reads them.
@@ -57,7 +57,15 @@ class Parser(ABC):
 
     def answer(self) -> Answer:
         """Returns the complete response."""
+        if self.is_document_with_values():
+            pieces = self.pieces.copy()
+            self.pieces.clear()
+            return Answer(self.status, self.headers, pieces=pieces)
         return Answer(self.status, self.headers, self.take())
+
+    def is_document_with_values(self) -> bool:
+        """Whether the body has raw values. A single key's value, which has an `ETag`, can have any media type."""
+        return self.headers.get("content-type") == RAW_VALUES and "etag" not in self.headers
 
     @abstractmethod
     def _parse(self, data: bytes) -> None: ...
