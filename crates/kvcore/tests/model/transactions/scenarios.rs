@@ -20,7 +20,8 @@ pub struct Scenario {
     /// Whether the transactions are one request, sent to each coordinator with one idempotency key.
     pub is_one_request: bool,
     pub attempts_max: u8,
-    /// The number of coordinators, from the first, that are below feature level 16.
+    /// The number of coordinators, from the first, that have no priority. Releases below feature
+    /// level 16 have left such commands and locks in logs and stores, so `apply` keeps their rules.
     pub unprioritized: usize,
     /// The home of the last coordinator, if that is not its highest partition.
     pub moved_home: Option<PartitionId>,
@@ -142,7 +143,7 @@ pub fn recovery() -> Scenario {
     }
 }
 
-/// Two transactions want the same keys in three partitions, below feature level 16.
+/// Two transactions want the same keys in three partitions, without priorities.
 #[must_use]
 pub fn contention() -> Scenario {
     Scenario {
@@ -165,10 +166,15 @@ pub fn wound_wait() -> Scenario {
     }
 }
 
-/// The same during an upgrade, when only one coordinator has a priority.
+/// The same if one transaction is from an old log, and has no priority.
 #[must_use]
-pub fn mixed_levels() -> Scenario {
-    Scenario { name: "mixed levels", unprioritized: 1, goals: vec![Goal::Wounded], ..wound_wait() }
+pub fn mixed_priorities() -> Scenario {
+    Scenario {
+        name: "mixed priorities",
+        unprioritized: 1,
+        goals: vec![Goal::Wounded],
+        ..wound_wait()
+    }
 }
 
 /// The older transaction meets the younger one's lock at its home.
@@ -178,7 +184,7 @@ pub fn waiting_commit() -> Scenario {
     Scenario { name: "waiting commit", transactions, ..wound_wait() }
 }
 
-/// Each transaction locks the key at the other's home. The first may be below feature level 16.
+/// Each transaction locks the key at the other's home. The first may have no priority.
 #[must_use]
 pub fn opposite_homes(unprioritized: usize) -> Scenario {
     Scenario {

@@ -171,7 +171,7 @@ fn wound_wait_is_serializable_and_never_deadlocks() {
 
 #[test]
 fn transactions_with_and_without_priorities_never_deadlock() {
-    holds(scenarios::mixed_levels());
+    holds(scenarios::mixed_priorities());
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn a_renewal_is_safe_at_any_time() {
 fn without_any_one_kind_of_wound_transactions_deadlock() {
     breaks_without(Rule::PreparesWound, scenarios::wound_wait());
     breaks_without(Rule::CommitsWound, scenarios::waiting_commit());
-    breaks_without(Rule::UnprioritizedAreWounded, scenarios::mixed_levels());
+    breaks_without(Rule::UnprioritizedAreWounded, scenarios::mixed_priorities());
 }
 
 #[test]
