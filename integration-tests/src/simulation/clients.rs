@@ -18,7 +18,7 @@ use kvcore::partition::{
     WriteOutcome, WriteResult,
 };
 use kvcore::stamp::{Stamp, StampRejection};
-use kvcore::{Event, GroupId, Level, Rejection, Reply, Time, Version};
+use kvcore::{Event, GroupId, Rejection, Reply, Time, Version};
 
 use super::journal;
 use super::profile::{MICROS, MILLIS, SECONDS};
@@ -174,7 +174,6 @@ impl World {
         let reads_only = self.clients[client].kind == ClientKind::Reader || self.spares_key(key);
         let is_journal = self.keys[key].is_journal;
         let lifetime = match self.rng.index(8) {
-            _ if self.usable_level() < Level::TTL_AND_BATCHES => Lifetime::Unlimited,
             0 => Lifetime::Kept,
             1..3 => Lifetime::Millis(self.rng.within(&LIFETIME_MS)),
             3 => Lifetime::Millis(self.rng.within(&LONG_LIFETIME_MS)),
@@ -186,7 +185,7 @@ impl World {
             _ if reads_only => ClientOperation::Read,
             _ if is_journal => ClientOperation::Append { must_fail: self.rng.chance(200) },
             9..17 => ClientOperation::Put(condition),
-            17 if self.usable_level() >= Level::TTL_AND_BATCHES => ClientOperation::Touch,
+            17 => ClientOperation::Touch,
             _ => ClientOperation::Delete(condition),
         };
         let has_idempotency_key = match operation {
@@ -319,8 +318,7 @@ impl World {
         is_late && self.is_time_lost() && !self.checks_stamps(node)
     }
 
-    /// Builds the command for a write attempt. Returns `None` if the node's feature level does not
-    /// support it.
+    /// Builds the command for a write attempt. Returns `None` if the node has no view yet.
     fn command_of(&self, node: usize, attempt: Attempt) -> Option<Command> {
         let request = &self.requests[attempt.request];
         let Request { has_idempotency_key, lifetime, .. } = *request;
@@ -352,8 +350,7 @@ impl World {
             idempotency_key: has_idempotency_key.then_some(idempotency_key),
         };
 
-        let view = self.nodes[node].process.as_ref()?.core.view()?;
-        if view.level < Level::WRITE_SERIES || attempt.request.is_multiple_of(2) {
+        if attempt.request.is_multiple_of(2) {
             return Some(Command::Write(write));
         }
 
@@ -363,11 +360,9 @@ impl World {
         Some(Command::Series(vec![rejected, write]))
     }
 
-    /// Builds the idempotency key of a request. Returns `None` if the node's feature level does not
-    /// support it.
+    /// Builds the idempotency key of a request. Returns `None` if the node has no view yet.
     fn idempotency_key_of(&self, node: usize, attempt: Attempt) -> Option<IdempotencyKey> {
-        let process = self.nodes[node].process.as_ref()?;
-        let view = process.core.view().filter(|view| view.level >= Level::TTL_AND_BATCHES)?;
+        let process = self.nodes[node].process.as_ref().filter(|it| it.core.view().is_some())?;
         let received_ms = process.clock.unix_ms(self.nodes[node].clock.local(self.now));
         let text = format!("r{}", attempt.request);
         Some(IdempotencyKey {
@@ -376,7 +371,7 @@ impl World {
             received_ms,
             window_ms: IDEMPOTENCY_WINDOW_MS,
             is_packed: false,
-            hashes_long_key: view.level >= Level::HASHED_IDEMPOTENCY_ROWS,
+            hashes_long_key: true,
             valid_until_ms: None,
         })
     }

@@ -49,7 +49,7 @@ impl Delays {
 }
 
 impl World {
-    /// Injects the faults that are due. Earlier feature levels trust the clocks, and so do leases.
+    /// Injects the faults that are due. The last release trusts the clocks, and so do leases.
     pub(super) fn inject_long_delays(&mut self) {
         if !self.setup.has_long_delays || self.setup.level < Level::CONFIRMED_READS {
             return;

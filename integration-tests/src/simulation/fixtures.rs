@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvcore::cluster::{ClusterState, Registration};
+use kvcore::cluster::{ClusterSettings, ClusterState, Registration};
 use kvcore::decisions::bootstrap::{self, BootstrapOptions, Candidate};
 use kvcore::{ClusterId, GroupId, Level, ReplicaId};
 use placement::{
@@ -55,7 +55,7 @@ pub fn bootstrap_cluster(setup: &Setup) -> Arc<ClusterState> {
         Candidate {
             address: registration.peer_address.clone(),
             registration,
-            level: setup.level,
+            level: setup.level.or_floor(),
             member: None,
         }
     };
@@ -79,6 +79,11 @@ pub fn bootstrap_cluster(setup: &Setup) -> Arc<ClusterState> {
     );
     let mut state = state.expect("empty nodes can form a cluster");
 
+    if setup.level < Level::FLOOR {
+        // No running node bootstraps such a cluster. These settings are valid at every level.
+        state.level = setup.level;
+        state.settings = ClusterSettings::new(options.policy, options.vnodes_per_node);
+    }
     state.settings.read_leases = setup.has_leases && state.level >= Level::CONFIRMED_READS;
 
     // A new cluster would wait a whole interval for its first scheduled scrub.

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use kvcore::Event;
 use kvcore::identity::{
     Fence, HandshakeOutcome, HandshakeSide, IdentityState, Incarnation, Introduction, Lineage,
     OperatorDecisions, Verdict, classify_peer, has_majority,
 };
 use kvcore::storage::StoreError;
-use kvcore::{Event, Level};
 use placement::NodeId;
 
 use super::network::Envelope;
@@ -127,10 +127,7 @@ impl World {
         if self.nodes[dialer].id == self.nodes[acceptor].id {
             return Ok(false);
         }
-        let level = |number| self.view_of(number).map_or(Level::INITIAL, |view| view.level);
-        if self.are_mutually_admitted(dialer, acceptor)
-            || level(dialer).max(level(acceptor)) < Level::FENCING
-        {
+        if self.are_mutually_admitted(dialer, acceptor) {
             return Ok(true);
         }
         let local_introduction = self.introduction(dialer, acceptor);

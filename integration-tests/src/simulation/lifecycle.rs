@@ -72,6 +72,7 @@ impl World {
             return Ok(());
         }
 
+        self.check_disk_level(number)?;
         self.boot_wall_clock(number);
         let node = &mut self.nodes[number];
         node.incarnation += 1;

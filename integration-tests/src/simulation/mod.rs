@@ -14,7 +14,8 @@
 //! - [`recovery`]: permanent loss of a majority, and recovery from it;
 //! - [`handshakes`]: peer admission and fencing; [`copied_disks`]: cloned disks, restored disks and
 //!   rival recoveries;
-//! - [`upgrade`]: clusters in which older binaries may still run;
+//! - [`upgrade`]: clusters in which the last release may still run; [`old_disks`]: clusters that start
+//!   below the floor;
 //! - [`invariants`]: the checks, numbered as in ARCHITECTURE.md;
 //! - [`runner`]: a complete run, which ends with the liveness checks.
 
@@ -37,6 +38,7 @@ mod losses;
 pub mod nemesis;
 pub mod network;
 pub mod node;
+pub mod old_disks;
 pub mod operator;
 pub mod profile;
 pub mod rebuilds;

@@ -69,21 +69,21 @@ impl World {
         if self.rng.chance(50) {
             self.finish_upgrade(leader, &view);
         }
-        if view.level >= Level::REPAIRS && self.rng.chance(100) {
+        if self.rng.chance(100) {
             self.toggle_maintenance(leader, &view);
         }
-        if view.level >= Level::REPAIRS && view.settings.repair_after_ms.is_none() {
+        if view.settings.repair_after_ms.is_none() {
             let repair_after_ms = Some(self.rng.within(&(1..3000)));
             let change = SettingsChange { repair_after_ms, ..SettingsChange::default() };
             self.send_command(leader, ClusterCommand::Configure(change));
         }
-        if view.level >= Level::SCRUBS && self.rng.chance(100) {
+        if self.rng.chance(100) {
             self.send_command(leader, ClusterCommand::Scrub { at_ms: 0 });
         }
-        if view.level >= Level::WATCHES_AND_TOKENS && self.rng.chance(300) {
+        if self.rng.chance(300) {
             self.watch();
         }
-        if view.level >= Level::BACKUPS_AND_MIRRORS && self.rng.chance(200) {
+        if self.rng.chance(200) {
             self.stop_writes();
         }
     }
@@ -144,7 +144,7 @@ impl World {
     }
 
     /// Returns the running leader of group 0 and its view.
-    fn group0_leader(&self) -> Option<(usize, Arc<ClusterState>)> {
+    pub(super) fn group0_leader(&self) -> Option<(usize, Arc<ClusterState>)> {
         let (leader, _) = self.leader_of(GroupId::CLUSTER)?;
         self.view_of(leader).map(|view| (leader, view))
     }
@@ -178,7 +178,7 @@ impl World {
                 | ClusterCommand::Pause { .. }
                 | ClusterCommand::Configure(_)
         );
-        let view = self.view_of(leader).filter(|it| it.level >= Level::FAILURE_ISOLATION);
+        let view = self.view_of(leader);
         let Some(view) = view.filter(|_| can_undo && !self.is_healing && self.rng.chance(250))
         else {
             return command;
@@ -335,7 +335,7 @@ impl World {
                 self.counters.living_nodes_removed += 1;
                 member.map(Change::Remove)
             }
-            18 if view.level >= Level::REZONING => {
+            18 => {
                 let zone = self.rng.pick(view.ring.nodes())?.zone.clone();
                 member.map(|node| Change::Rezone { node, zone })
             }
@@ -389,7 +389,7 @@ impl World {
                 Some(new) => Change::ReplaceLost { old: id, new: spec(view, new) },
                 None => Change::Remove(id),
             };
-            if view.level >= Level::REPAIRS && !self.is_healing && self.rng.chance(500) {
+            if !self.is_healing && self.rng.chance(500) {
                 // Leave the repair to automatic eviction.
                 return;
             }
@@ -419,7 +419,7 @@ impl World {
         let on = view.maintenance.is_empty();
         let reports = self.reports();
         if !on || maintenance::check(view, node, &reports, &reports).is_ok() {
-            let command = match on && view.level >= kvcore::Level::CHECKED_MAINTENANCE {
+            let command = match on {
                 true => ClusterCommand::BeginMaintenance { node, is_exclusive: false },
                 false => ClusterCommand::SetMaintenance { node, on },
             };
@@ -470,8 +470,7 @@ impl World {
             copy_bytes_per_second: Some(THROTTLES[throttle.min(THROTTLES.len() - 1)]),
             moves_per_node: Some(u32::try_from(1 + self.rng.index(4)).unwrap_or(1)),
             grace_ms: Some(self.rng.within(&(0..4000))),
-            election_timeout_ms: (view.level >= Level::CONFIGURABLE_ELECTION_TIMEOUT)
-                .then(|| *self.rng.pick(&TIMEOUTS_MS).unwrap_or(&0)),
+            election_timeout_ms: self.rng.pick(&TIMEOUTS_MS).copied(),
             read_leases: (self.setup.has_leases && view.level >= Level::CONFIRMED_READS)
                 .then_some(throttle > 0),
             ..SettingsChange::default()

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kvcore::{Faults, Level, Settings};
 
+use super::old_disks::OldDisks;
 use super::rng::Rng;
 use super::upgrade::initial_level;
 
@@ -454,8 +455,9 @@ pub struct Setup {
     pub settings: Settings,
     /// Bugs that are deliberately enabled in the cores.
     pub faults: Faults,
-    /// The feature level at which the cluster is bootstrapped.
+    /// The replicated feature level at the start. Below the floor, the nodes start from `old_disks`.
     pub level: Level,
+    pub old_disks: OldDisks,
     /// The range from which a process draws its number of shards at each start.
     pub shards: Range<u64>,
     /// Whether the operator also rebalances, and changes the replication factor.
@@ -509,6 +511,7 @@ impl Setup {
             settings: small_limits(),
             faults: Faults::NONE,
             level: initial_level(seed),
+            old_disks: OldDisks::of_seed(seed, spares > 0),
             shards: 1..2,
             has_policy_plans: false,
             factor: None,
@@ -531,6 +534,8 @@ impl Setup {
             zones: 1,
             partition_bits: 1,
             keys: 4,
+            level: Level::NEWEST,
+            old_disks: OldDisks::default(),
             has_leases: false,
             profile: Profile { clients: 0, ..Profile::calm() },
             ..Self::of_seed(seed)

@@ -117,14 +117,13 @@ impl World {
         Findings { lost_nodes: lost, non_voting, .. }: Findings,
         partitions: Vec<(PartitionId, Continuation)>,
     ) -> ClusterCommand {
-        RecoveryProposal {
+        ClusterCommand::RecoverPartitions(RecoveryProposal {
             id: RecoveryId(self.rng.draw()),
             lost_nodes: lost,
             partitions,
             non_voting,
             at_ms: self.now / MILLIS,
-        }
-        .into_command(Level::NEWEST)
+        })
     }
 
     /// Recovers group 0 from the survivor that the findings selected.

@@ -228,6 +228,24 @@ counters! {
     stores_set_aside,
     /// Upgrades finished.
     upgrades_finished,
+    /// Attempts to finish an upgrade while a node has the last release's binary.
+    early_finishes,
+    /// Restarts with today's binary instead of the last release's.
+    nodes_upgraded,
+    /// Restarts with the last release's binary instead of today's.
+    nodes_downgraded,
+    /// Runs that started below the floor.
+    old_starts,
+    /// Plans that were applied below the floor.
+    old_plans,
+    /// Repairs that were logged below the floor, and that no replica had applied.
+    old_repairs,
+    /// Members that were dead when a run started below the floor.
+    old_dead_members,
+    /// Levels that group 0's leader raised to the floor.
+    floors_raised,
+    /// Levels that a recovery of group 0 raised to the floor.
+    floors_raised_by_recoveries,
     /// View changes, summed over all nodes.
     views_changed,
     /// Whole views sent.

@@ -84,6 +84,7 @@ impl World {
             groups.iter().all(|group| world.has_converged(*group))
         })?;
         self.run_until("readiness of all members", SERVE_TIMEOUT, Self::are_members_ready)?;
+        self.old_data_is_kept()?;
         let outstanding = self.pending_requests.values().next();
         if let Some(pending) = outstanding {
             let details = format!("{pending:?} got no reply; {}", self.dump_state());

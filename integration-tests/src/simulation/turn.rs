@@ -85,7 +85,7 @@ impl World {
                 process.gates.insert(*group, Arc::clone(gate));
             }
             if let Effect::ViewChanged(view) = effect {
-                self.record_group0_recovery(view);
+                self.record_group0_recovery(view)?;
             }
         }
 
@@ -108,14 +108,17 @@ impl World {
     }
 
     /// Resets the oracle's group 0 if this view contains a new recovery of group 0.
-    fn record_group0_recovery(&mut self, view: &Arc<ClusterState>) {
+    fn record_group0_recovery(&mut self, view: &Arc<ClusterState>) -> Result<(), Violation> {
         let known = self.oracle.cluster().map_or(0, |state| state.recoveries.len());
         let is_group0_recovery = view.recoveries.last().is_some_and(|last| last.group0.is_some());
         if self.histories.is_none() && is_group0_recovery && view.recoveries.len() > known {
             self.counters.group0_recoveries += 1;
             self.oracle.group0_recovered(view);
             self.allocated_replicas.extend(allocated_replicas(view));
+            self.a_recovery_raises_the_level(view)?;
+            self.audit_level(view)?;
         }
+        Ok(())
     }
 
     pub(super) fn execute_effect(

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use kvcore::TimelineId;
 use kvcore::message::PeerMessage;
-use kvcore::{Level, TimelineId};
 
 use super::node::EPOCH_MS;
 use super::profile::{MILLIS, SECONDS, Setup};
@@ -30,10 +30,10 @@ pub enum ClockFaults {
 }
 
 impl ClockFaults {
-    /// Without a timeline, a cluster tolerates only one wrong clock.
+    /// Runs without drift have right clocks.
     #[must_use]
     pub fn of(setup: &Setup) -> Self {
-        if setup.profile.drift_per_mille == 0 || setup.level < Level::TIMELINES {
+        if setup.profile.drift_per_mille == 0 {
             return Self::OneWrong;
         }
         [Self::OneWrong, Self::LateCorrections, Self::Steps][rng(setup, 1).index(3)]

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kvcore::cluster::{ClusterCommand, ClusterState};
 use kvcore::group::{GroupSummary, Role};
 use kvcore::{
-    Effect, Event, Generation, GroupId, Level, LogIndex, ReplicaId, Reply, ShardId, SyncId, Term,
+    Effect, Event, Generation, GroupId, LogIndex, ReplicaId, Reply, ShardId, SyncId, Term,
 };
 use placement::NodeId;
 use xxhash_rust::xxh3::Xxh3;
@@ -28,11 +28,13 @@ use super::invariants::verdicts::Verdicts;
 use super::nemesis::Triggers;
 use super::network::{Envelope, Network};
 use super::node::{Clock, SimNode};
+use super::old_disks::OldData;
 use super::operator::CommandKind;
 use super::profile::{MICROS, MILLIS, SECONDS, Setup};
 use super::report::{Counters, Violation, describe};
 use super::rng::Rng;
 use super::transactions::{Oneshot, TaskId, Transactions};
+use super::upgrade::Upgrade;
 use super::wall_clocks::{ClockFaults, WallClocks};
 use super::watchers::Watcher;
 use super::wrong_rows::WrongRows;
@@ -94,6 +96,8 @@ pub(crate) enum SimEvent {
     Operator,
     /// The operator who looks after the data takes its next action.
     DataOperator,
+    /// The operator who upgrades the nodes takes its next action.
+    Upgrade,
     /// A node's unreadable ranges become readable.
     ReadErrorsEnd { node: usize },
 }
@@ -173,8 +177,9 @@ pub struct World {
     pub(super) is_healing: bool,
     /// The pending requests that reached their node after their stamp had expired.
     pub(super) late_writes: BTreeSet<u64>,
-    /// Whether all nodes run the newest binary, with no way back.
-    pub(super) is_upgraded: bool,
+    pub(super) upgrade: Upgrade,
+    /// Set in runs that start below the floor.
+    pub(super) old_data: Option<OldData>,
     pub(super) triggers: Triggers,
     /// Set in runs with copied disks, which have no single history for the oracle to track.
     pub(super) histories: Option<Histories>,
@@ -191,7 +196,7 @@ pub struct World {
 }
 
 impl World {
-    /// Creates a world whose nodes are about to start, with empty disks.
+    /// Creates a world whose nodes are about to start.
     #[must_use]
     pub fn new(setup: Setup) -> Self {
         let mut rng = Rng::new(setup.seed);
@@ -229,7 +234,6 @@ impl World {
             nodes[wrong].wall_error_ms = hours * 3_600_000;
         }
 
-        let is_upgraded = setup.level == Level::NEWEST;
         let mut world = Self {
             now: 0,
             network: Network::default(),
@@ -237,6 +241,7 @@ impl World {
             transactions: Transactions::new(&setup),
             wall_clocks: WallClocks::new(&setup),
             delays: Delays::new(&setup),
+            upgrade: Upgrade::new(&setup),
             wiped_disks: Vec::new(),
             counters: Counters::default(),
             clients: Client::all(setup.profile.clients),
@@ -259,7 +264,7 @@ impl World {
             snapshots: 0,
             is_healing: false,
             late_writes: BTreeSet::new(),
-            is_upgraded,
+            old_data: None,
             triggers: Triggers::default(),
             histories: None,
             wrong_rows: WrongRows::default(),
@@ -272,6 +277,7 @@ impl World {
             trace: Xxh3::new(),
         };
 
+        world.write_old_disks().expect("the old logs keep the invariants");
         world.schedule_first_events();
         world
     }
@@ -296,6 +302,9 @@ impl World {
 
         if !self.setup.profile.fault_interval.is_empty() {
             self.at(2 * SECONDS, SimEvent::Nemesis);
+            if !self.upgrade.is_finished {
+                self.at(2 * SECONDS, SimEvent::Upgrade);
+            }
         }
         if !self.setup.profile.operator_interval.is_empty() {
             self.at(1500 * MILLIS, SimEvent::Operator);
@@ -445,6 +454,7 @@ impl World {
             SimEvent::DuplicateCommand(command) => self.duplicate_arrives(command),
             SimEvent::Operator => self.operator_step(),
             SimEvent::DataOperator => self.data_operator_step(),
+            SimEvent::Upgrade => self.upgrade_step(),
             SimEvent::ReadErrorsEnd { node } => self.end_read_errors(node),
         }
         Ok(())
@@ -492,6 +502,7 @@ impl World {
             | SimEvent::Nemesis
             | SimEvent::DuplicateCommand(_)
             | SimEvent::DataOperator
+            | SimEvent::Upgrade
             | SimEvent::ReadErrorsEnd { .. }
             | SimEvent::Operator => return Some(sim_event),
         };

@@ -34,14 +34,12 @@ impl World {
         let survivors = recovered.map(|recovery| recovery.survivors.len() as u64);
         self.counters.partitions_recovered += survivors.sum::<u64>();
         i6_epochs_increase_by_one(before, after)?;
-        if self.setup.level >= Level::PROTECTED_OLD_OWNERS {
+        if before.level >= Level::PROTECTED_OLD_OWNERS {
             only_a_recovery_evicts_an_awaited_node(before, after)?;
         }
-        if self.setup.level >= Level::OVERLAPPING_PLAN_RECOVERY {
-            after
-                .check_plans()
-                .map_err(|it| Violation::new("plans", format!("{it}: {:?}", after.plans)))?;
-        }
+        after
+            .check_plans()
+            .map_err(|it| Violation::new("plans", format!("{it}: {:?}", after.plans)))?;
         for plan in &after.plans {
             let was = before.plan(plan.id);
             if is_published(plan) && !was.is_some_and(is_published) {

@@ -80,6 +80,7 @@ impl World {
             self.i9_only_unneeded_replicas_are_destroyed(number, group, seen.replica)?;
         }
 
+        self.only_group0_raises_the_level(number)?;
         i6_epochs_never_decrease(self, number)
     }
 
@@ -153,7 +154,10 @@ impl World {
             let is_new = index > self.oracle.last(group);
             self.oracle.applied(group, &entry, self.now)?;
             if is_new && group == GroupId::CLUSTER {
-                for pair in self.oracle.cluster_steps().windows(2) {
+                let steps = self.oracle.cluster_steps();
+                self.the_floor_comes_first(&entry, &steps)?;
+                for pair in steps.windows(2) {
+                    self.audit_level(&pair[1])?;
                     self.audit_plans(&pair[0], &pair[1])?;
                 }
             }

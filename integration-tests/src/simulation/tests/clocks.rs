@@ -1,17 +1,17 @@
 //! TTLs beside one wrong wall clock, at the moments when a leader knows least about the time.
 
 use kvcore::partition::{Action, Command, Condition, Lifetime, Write, WriteOutcome};
-use kvcore::{GroupId, Level, Reply};
+use kvcore::{Level, Reply};
 
 use super::test_cluster::{FOREVER, PARTITION, TestCluster, group, serving_leader};
-use crate::simulation::Setup;
 use crate::simulation::node::EPOCH_MS;
+use crate::simulation::old_disks::old_levels;
 use crate::simulation::profile::{MILLIS, SECONDS};
+use crate::simulation::{Setup, World};
 
 const HOUR_MS: i64 = 3_600_000;
 const TOLERANCE_MS: u64 = 1200;
-/// The last level without a timeline, and the newest.
-const LEVELS: [Level; 2] = [Level::HASHED_IDEMPOTENCY_ROWS, Level::NEWEST];
+const LEVELS: [Level; 2] = [Level::FLOOR, Level::NEWEST];
 
 impl TestCluster {
     fn at_level(level: Level) -> Self {
@@ -90,23 +90,17 @@ fn a_first_ttl_ignores_a_clock_from_before_the_current_epoch() {
 }
 
 #[test]
-fn a_leader_waits_for_other_clocks_after_the_upgrade_that_introduces_them() {
-    for error_ms in [HOUR_MS, -HOUR_MS] {
-        let mut cluster = TestCluster::at_level(Level::INITIAL);
-        let wrong = cluster.leader();
-        cluster.restart_with_clock(wrong, error_ms);
-        cluster.run(15 * SECONDS);
-        cluster.make_leader(wrong);
+fn the_first_ttl_on_disks_without_times_ignores_a_wrong_clock() {
+    let level = old_levels().next().expect("there are old levels");
+    for wrong in 0..3 {
+        for error_ms in [HOUR_MS, -HOUR_MS] {
+            let mut world = World::new(Setup { level, ..Setup::scripted(1) });
+            world.nodes[wrong].wall_error_ms = error_ms;
+            let mut cluster = TestCluster { world };
 
-        let leader = cluster.world.leader(GroupId::CLUSTER).unwrap();
-        cluster.world.finish_upgrade(leader, &cluster.cluster_state());
-        cluster.wait_until("the upgrade", |world| {
-            world.view_of(wrong).unwrap().level == Level::NEWEST
-        });
-
-        assert_eq!(cluster.leader(), wrong);
-        cluster.put_with_ttl(5000);
-        cluster.expect_expiry(cluster.world.now, 5000);
+            cluster.put_with_ttl(5000);
+            cluster.expect_expiry(cluster.world.now, 5000);
+        }
     }
 }
 

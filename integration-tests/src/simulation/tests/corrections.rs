@@ -306,7 +306,7 @@ fn a_correction_of_a_detected_error_ends_nothing_early() {
         &[Set(HOUR_MS, 70), Lock, Reboot(0), Lock, Reboot(HOUR_MS)],
         &[Reboot(HOUR_MS), Lock, Set(0, 5), Lock, Reboot(HOUR_MS)],
     ];
-    let clusters = [(3, Level::NEWEST), (5, Level::TIMELINES)];
+    let clusters = [(3, Level::NEWEST), (5, Level::FLOOR)];
     for (steps, (nodes, level)) in scenarios.into_iter().flat_map(|it| clusters.map(|of| (it, of)))
     {
         let case = format!("{nodes} nodes: {steps:?}");
@@ -346,7 +346,7 @@ fn downtime_counts_again_after_a_correction() {
 /// the second stop. It is at the last level whose writes have no stamps.
 fn clients_with_corrected_clocks(clients: usize, downtime: u64) -> (TestCluster, u64) {
     let profile = Profile { clients, think_time: 20 * MILLIS..60 * MILLIS, ..Profile::calm() };
-    let setup = Setup { profile, keys: 12, level: Level::TIMELINES, ..Setup::scripted(1) };
+    let setup = Setup { profile, keys: 12, level: Level::FLOOR, ..Setup::scripted(1) };
     let mut cluster = TestCluster::with(setup);
     cluster.world.wall_clocks.faults = ClockFaults::Scripted;
 

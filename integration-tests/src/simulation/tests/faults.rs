@@ -174,7 +174,7 @@ fn a_removed_replica_that_keeps_running_is_noticed() {
 }
 
 #[test]
-fn a_heartbeat_that_older_binaries_cannot_read_is_noticed() {
+fn a_message_that_the_last_release_cannot_read_is_noticed() {
     let faults = Faults { level_ignored: true, ..Faults::NONE };
     check(12, None, faults, "levels", "an older program cannot read");
 }

@@ -20,7 +20,7 @@ use crate::simulation::world::World;
 #[test]
 fn only_a_rollback_reuses_the_gate_at_which_the_old_replica_agreed() {
     for (level, is_rollback, is_reused) in
-        [(Level::NEWEST, true, true), (Level::NEWEST, false, false), (Level::SHARDS, true, false)]
+        [(Level::NEWEST, true, true), (Level::NEWEST, false, false), (Level::FLOOR, true, true)]
     {
         let mut cluster = TestCluster::with(Setup { spares: 1, level, ..Setup::scripted(1) });
         let old = cluster.followers()[0];
@@ -196,7 +196,7 @@ fn a_plan_continues_after_a_damaged_replica_is_replaced() {
     // Damage a replica that stays, or the replaced one. The replaced one stops voting, but a
     // rollback may need it.
     for (level, is_leaving) in
-        [(Level::INITIAL, false), (Level::NEWEST, false), (Level::NEWEST, true)]
+        [(Level::FLOOR, false), (Level::NEWEST, false), (Level::NEWEST, true)]
     {
         let mut cluster =
             TestCluster::with(Setup { level, initial_nodes: 3, spares: 1, ..Setup::scripted(1) });

@@ -43,13 +43,13 @@ impl Hidden {
     }
 }
 
-/// Even seeds run at the newest level, and odd seeds at the first level with rejoins.
+/// Even seeds run at the newest level, and odd seeds at the floor.
 fn setup(seed: u64, initial_nodes: usize) -> Setup {
     Setup {
         initial_nodes,
         zones: 3,
         partition_bits: 3,
-        level: if seed.is_multiple_of(2) { Level::NEWEST } else { Level::REJOINS },
+        level: if seed.is_multiple_of(2) { Level::NEWEST } else { Level::FLOOR },
         has_repairs: true,
         has_rejoins: true,
         profile: Profile { clients: 1, ..Profile::calm() },

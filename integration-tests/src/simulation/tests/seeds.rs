@@ -5,7 +5,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use kvcore::Level;
 
-use crate::simulation::upgrade::RELEASED_LEVELS;
 use crate::simulation::{Counters, Outcome, Setup, run};
 
 /// How often a run of all seeds must reach each covered situation.
@@ -37,20 +36,6 @@ fn the_shares_cover_every_seed_once() {
     for (total, shares) in [(400, 1), (400, 6), (24, 5), (3, 4)] {
         let all: Vec<u64> = (0..shares).flat_map(|index| share(total, index, shares)).collect();
         assert_eq!(all, (0..total).collect::<Vec<_>>(), "{shares} shares");
-    }
-}
-
-#[test]
-fn clusters_are_upgraded_from_the_level_of_every_release() {
-    for level in RELEASED_LEVELS {
-        let setups = (0..SEEDS).map(Setup::of_seed).filter(|setup| setup.level == level);
-        let mut setups = setups.filter(|setup| setup.profile.name == "moves");
-        let is_upgraded = setups.any(|setup| {
-            let outcome = run(setup);
-            assert_eq!(outcome.violation, None, "from level {level}");
-            level == Level::NEWEST || outcome.counters.upgrades_finished > 0
-        });
-        assert!(is_upgraded, "no seed finishes an upgrade from level {level}");
     }
 }
 
@@ -171,9 +156,19 @@ fn every_invariant_holds_in_every_profile() {
         ("instant cuts for backups", counters.backup_cuts_instant),
         ("changes before a cut", counters.backup_changes),
         ("partitions drained for a cut", counters.backup_drains),
+        ("nodes upgraded", counters.nodes_upgraded),
+        ("nodes that went back", counters.nodes_downgraded),
+        ("finishes that came too early", counters.early_finishes),
+        ("finished upgrades", counters.upgrades_finished),
+        ("levels raised to the floor", counters.floors_raised),
+        ("plans from below the floor", counters.old_plans),
+        ("dead members below the floor", counters.old_dead_members),
     ] {
         assert!(hits >= HITS_MIN / 5, "the seeds covered only {hits} {what}");
     }
+    // Only a few seeds start below the floor with a given loss.
+    assert!(counters.old_repairs > 0, "the seeds covered no repair below the floor");
+    assert!(counters.floors_raised_by_recoveries > 0, "the seeds covered no recovery below it");
     let evictions = counters.automatic_evictions;
     assert!(evictions >= HITS_MIN / 10, "the seeds covered only {evictions} automatic evictions");
     // Resumed transfers are rarer: the target must crash during a transfer while the source stays

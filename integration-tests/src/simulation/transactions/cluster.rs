@@ -63,7 +63,7 @@ impl Runtime for Task {
     }
 
     fn level(&self) -> Level {
-        self.frame(|frame| frame.view.as_ref().map_or(Level::INITIAL, |view| view.level))
+        self.frame(|frame| frame.view.as_ref().map_or(Level::FLOOR, |view| view.level.or_floor()))
     }
 
     fn faults(&self) -> Faults {

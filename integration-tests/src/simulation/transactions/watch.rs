@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::{LocalBoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use kvcore::GroupId;
 use kvcore::partition::{Command, Prefixes};
 use kvcore::routing::{Network, RequestOptions};
 use kvcore::transaction::runtime::{Runtime, timeout_at};
@@ -17,7 +18,6 @@ use kvcore::watch::{
     Batch, CountingPool, EventPoll, Feeds, HistoryId, Limits, Next, Notification, Obstacle,
     Opening, Pool, Pools, Queue, RenewalRequest, Source, TICK, poll_source,
 };
-use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
 
 use super::router::{Call, Served};
@@ -69,7 +69,7 @@ impl World {
 
 impl<'a> Stream<'a> {
     fn new(task: &'a Task, connection: Connection) -> Option<Self> {
-        let view = task.view().filter(|view| view.level >= Level::WATCHES_AND_TOKENS)?;
+        let view = task.view()?;
         let watched = (connection.scope, HistoryId::of(&view));
         let subscription = connection.subscription.clone();
         let from = connection.from.clone();
@@ -314,8 +314,8 @@ impl Task {
     }
 
     async fn renew(&self, renewal: RenewalRequest, grace: Duration) -> Response {
-        let with_touches = self.level() >= Level::TOUCH_EVENTS;
-        let command = Command::KeepEvents { millis: RETENTION_MS, with_touches, bytes_max: 0 };
+        let command =
+            Command::KeepEvents { millis: RETENTION_MS, with_touches: true, bytes_max: 0 };
         let options = RequestOptions { direct: false, deadline: self.now() + renewal.timeout };
 
         let routed = self.route_with(renewal.partition, Call::Write(command), options).await;

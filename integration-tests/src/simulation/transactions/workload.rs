@@ -7,7 +7,6 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use kvcore::GroupId;
-use kvcore::Level;
 use kvcore::partition::transaction::{CutId, Failure};
 use kvcore::partition::{
     Action, Command, Condition, IdempotencyKey, Lifetime, Patch, StoredResult, Write, WriteOutcome,
@@ -19,7 +18,6 @@ use kvcore::stamp::Stamp;
 use kvcore::transaction::cut::HOLD_TIMEOUT;
 use kvcore::transaction::driver::{self, Allowance, Cluster, ListMode, ListRead, cleanup};
 use kvcore::transaction::reads::KeyRequest;
-use kvcore::transaction::runtime::Runtime;
 use kvcore::transaction::{Outcome, StepError, Transaction};
 use placement::PartitionId;
 
@@ -96,9 +94,7 @@ impl World {
                 self.start_cut(node, is_instant, delay);
                 continue;
             }
-            let may_group = self.level_of(node) >= Level::MULTI_KEY_SERIES
-                && self.histories.is_none()
-                && !self.setup.has_accounts;
+            let may_group = self.histories.is_none() && !self.setup.has_accounts;
             if may_group && self.transactions.rng.chance(80) {
                 self.send_series(node, delay);
                 continue;
@@ -182,14 +178,10 @@ impl World {
         id
     }
 
-    /// Picks a random node. Returns `None` if it is down, or its feature level is too low.
+    /// Picks a random node. Returns `None` if it is down, or has no view yet.
     fn pick_coordinator(&mut self) -> Option<usize> {
         let node = self.transactions.rng.index(self.nodes.len());
-        (self.level_of(node) >= Level::TRANSACTIONS).then_some(node)
-    }
-
-    fn level_of(&self, node: usize) -> Level {
-        self.view_of(node).map_or(Level::INITIAL, |view| view.level)
+        self.view_of(node).map(|_| node)
     }
 
     /// Sends independent writes to the keys of one partition as one command, as a batch does.
@@ -202,7 +194,7 @@ impl World {
         let mut requests = Vec::new();
         let mut writes = Vec::new();
         for key in keys.iter().cycle().take(2 + self.transactions.rng.index(2)) {
-            let write = self.draw_write(node, key.clone(), 4..12);
+            let write = self.draw_write(key.clone(), 4..12);
             let request = self.oracle.transactions.add_request(Operation::Write(write.clone()));
             self.oracle.transactions.note_sent(request, self.now + delay);
             requests.push(request);
@@ -253,15 +245,15 @@ impl World {
             1 if self.transactions.values.is_multiple_of(2) => Operation::Get(first),
             1 => Operation::BatchGet(keys),
             2 => Operation::FollowerGet(first),
-            3..6 => Operation::Write(self.draw_write(node, first, 4..12)),
+            3..6 => Operation::Write(self.draw_write(first, 4..12)),
             6 if self.transactions.values.is_multiple_of(2) => Operation::ListRead(keys),
             6..10 => {
-                let writes = keys.into_iter().map(|key| self.draw_write(node, key, 0..4)).collect();
+                let writes = keys.into_iter().map(|key| self.draw_write(key, 0..4)).collect();
                 Operation::Transaction { writes, has_idempotency_key: false }
             }
             _ => {
                 let mut writes: Vec<_> =
-                    keys.into_iter().map(|key| self.draw_write(node, key, 1..12)).collect();
+                    keys.into_iter().map(|key| self.draw_write(key, 1..12)).collect();
                 if self.transactions.rng.chance(200) {
                     // A read of the transaction's own write.
                     writes.extend(Operation::Get(first).writes());
@@ -289,13 +281,12 @@ impl World {
     }
 
     /// Draws an operation on a key. The `kinds` below 4 change nothing.
-    fn draw_write(&mut self, node: usize, key: Bytes, kinds: std::ops::Range<u64>) -> Write {
+    fn draw_write(&mut self, key: Bytes, kinds: std::ops::Range<u64>) -> Write {
         let group = GroupId::of_partition(self.oracle.transactions.keys()[&key]);
         // What the client would have read just before.
         let current = self.oracle.current(group, &key);
         let unchanged =
             current.as_ref().map_or(Condition::Absent, |record| Condition::Version(record.version));
-        let may_patch = self.level_of(node) >= Level::PARTIAL_VALUES;
         self.transactions.values += 1;
         let value = Bytes::from(format!("t{};", self.transactions.values));
         let rng = &mut self.transactions.rng;
@@ -308,7 +299,7 @@ impl World {
         let (action, condition) = match rng.within(&kinds) {
             0..3 => (Action::Read, Condition::Always),
             3 => (Action::Check, unchanged),
-            6 | 9 if may_patch => {
+            6 | 9 => {
                 self.counters.patches += 1;
                 let lifetime = if rng.chance(500) { Lifetime::Kept } else { lifetime };
                 let before = current.map(|record| record.value).unwrap_or_default();
@@ -396,7 +387,7 @@ impl Task {
                     received_ms: self.clock_ms(),
                     window_ms: IDEMPOTENCY_WINDOW_MS,
                     is_packed: false,
-                    hashes_long_key: self.level() >= Level::HASHED_IDEMPOTENCY_ROWS,
+                    hashes_long_key: true,
                     valid_until_ms: None,
                 };
                 let idempotency_key = has_idempotency_key.then(|| idempotency_key.for_batch());
@@ -410,9 +401,7 @@ impl Task {
                 return outcome.unwrap_or(Outcome::NotApplied(partition));
             }
             Operation::Pipeline(writes) => {
-                // Nodes group commands only from this level.
-                let is_pipeline = self.level() >= Level::PIPELINE_GROUPS;
-                let allowance = Allowance { is_pipeline, ..deadline.into() };
+                let allowance = Allowance { is_pipeline: true, ..deadline.into() };
                 let transaction = Transaction { writes, idempotency_key: None };
                 let outcome = driver::execute(self, transaction, None, &allowance).await;
                 return outcome.unwrap_or(Outcome::NotApplied(partition));

@@ -75,7 +75,7 @@ fn a_silent_follower_delays_no_read_for_long() -> TestResult {
 
 #[test]
 fn the_last_releases_level_confirms_each_read_in_the_core() -> TestResult {
-    let level = Level::STORAGE_QUOTAS;
+    let level = Level::FLOOR;
     let (mut script, [.., key]) = Script::with(Setup { level, ..Setup::scripted(1) });
     script.write(put(&key, "1"))?;
 

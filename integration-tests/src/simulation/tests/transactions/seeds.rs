@@ -14,8 +14,8 @@ fn contended_setup(seed: u64) -> Setup {
     let setup = Setup::of_seed(seed);
     let profile =
         Profile { burst_interval: 10 * MILLIS..130 * MILLIS, clients: 1, ..setup.profile };
-    // These runs upgrade, so transactions with and without priorities meet.
-    let level = if seed.is_multiple_of(4) { Level::TRANSACTIONS } else { Level::NEWEST };
+    // A quarter of the runs upgrade while transactions contend.
+    let level = if seed.is_multiple_of(4) { Level::FLOOR } else { Level::NEWEST };
     Setup { profile, level, shards: 1..3, ..setup }
 }
 
