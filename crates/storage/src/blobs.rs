@@ -1,4 +1,4 @@
-//! Blob files, which hold large values from feature level 7 on: size accounting and integrity
+//! Blob files, which hold large values: size accounting and integrity
 //! checks.
 //!
 //! Only garbage collection rewrites a blob file. RocksDB rejects all writes after a compaction hits
@@ -8,9 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-
-use kvcore::Level;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::damage::unless_damaged;
 use super::database::Database;
@@ -26,10 +24,9 @@ const FILE_FOOTER_BYTES: usize = 32;
 pub(super) const RECORD_HEADER_BYTES: usize = 32;
 const MAGIC: [u8; 4] = 2_395_959_u32.to_le_bytes();
 
-/// Whether blob files are enabled, and their cached sizes.
-#[derive(Debug)]
+/// The cached sizes of the blob files.
+#[derive(Debug, Default)]
 pub(super) struct Blobs {
-    are_enabled: AtomicBool,
     total: AtomicU64,
     garbage: AtomicU64,
 }
@@ -50,14 +47,6 @@ pub(super) struct BlobFile {
     pub path: PathBuf,
 }
 
-impl Blobs {
-    /// Creates the state for a store opened at feature level `level`.
-    pub fn new(level: Level) -> Self {
-        let are_enabled = AtomicBool::new(level >= Level::BLOB_FILES);
-        Self { are_enabled, total: AtomicU64::new(0), garbage: AtomicU64::new(0) }
-    }
-}
-
 impl BlobBytes {
     pub fn live(self) -> u64 {
         self.total.saturating_sub(self.garbage)
@@ -65,35 +54,20 @@ impl BlobBytes {
 }
 
 impl Database {
-    /// Enables blob files once the data directory's feature level allows them. Blocks on disk I/O.
-    pub(super) fn enable_blobs_if_supported(&self) {
-        let blobs = &self.inner.blobs;
-        if blobs.are_enabled.load(Ordering::Relaxed)
-            || self.inner.directory.level() < Level::BLOB_FILES
-        {
-            return;
-        }
-        let data = self.family(Family::Data);
-        match self.inner.db.set_options_cf(data, &[("enable_blob_files", "true")]) {
-            Ok(()) => blobs.are_enabled.store(true, Ordering::Relaxed),
-            Err(error) => tracing::debug!(%error, "cannot enable blob files yet"),
-        }
-    }
-
     pub(super) fn has_blobs(&self) -> bool {
         self.property(Family::Data, "rocksdb.num-blob-files") > 0
     }
 
     /// Returns the sizes as of the last [`Database::measure_blobs`].
     pub(super) fn blob_bytes(&self) -> BlobBytes {
-        let Blobs { total, garbage, .. } = &self.inner.blobs;
+        let Blobs { total, garbage } = &self.inner.blobs;
         BlobBytes { total: total.load(Ordering::Relaxed), garbage: garbage.load(Ordering::Relaxed) }
     }
 
     /// Refreshes the cached sizes. RocksDB sums two numbers per blob file under its mutex, as it
     /// also does after each flush and compaction, so do not call this more often than those happen.
     pub(super) fn measure_blobs(&self) {
-        let Blobs { total, garbage, .. } = &self.inner.blobs;
+        let Blobs { total, garbage } = &self.inner.blobs;
         let bytes = |name| self.property(Family::Data, name);
         total.store(bytes("rocksdb.live-blob-file-size"), Ordering::Relaxed);
         garbage.store(bytes("rocksdb.live-blob-file-garbage-size"), Ordering::Relaxed);

@@ -21,11 +21,12 @@ use super::fatal::store_failed;
 use super::identity::{self, Directory, Identity};
 use super::keys::Family;
 use super::latency::DiskMeters;
+use super::legacy;
 use super::lost_logs::WalFiles;
 use super::manifest;
 use super::options::{self, StorageSettings};
 use super::read_point::{ReadPoint, Readers};
-use super::snapshot::{self, Ingestions};
+use super::snapshot::Ingestions;
 use super::sweep::DeletedRange;
 use super::trash::Trash;
 
@@ -145,12 +146,7 @@ impl Database {
             }
             None => return Err(OpenError::Unfinished { path: path.to_owned() }),
         };
-        // Older releases wrote outgoing snapshots to this directory.
-        snapshot::discard(&path.join("snapshots")).map_err(|source| OpenError::Io {
-            what: "removing unused snapshots in data directory",
-            path: path.to_owned(),
-            source,
-        })?;
+        legacy::remove_snapshots(path)?;
 
         let mut read_cached = ReadOptions::default();
         read_cached.set_read_tier(ReadTier::BlockCache);
@@ -173,7 +169,7 @@ impl Database {
                 to_reclaim: Mutex::default(),
                 compactions: compaction::Shared::default(),
                 write_rate,
-                blobs: Blobs::new(directory.level()),
+                blobs: Blobs::default(),
                 census: Mutex::default(),
                 meters: Arc::default(),
                 damage,
@@ -201,6 +197,7 @@ impl Database {
             database.report_finding("the damaged file db/CURRENT was restored".to_owned());
         }
         boot::distrust_unmarked_logs(&database, &mut boot, &logs).map_err(bad_value)?;
+        legacy::raise_to_floor(&database).map_err(bad_value)?;
         database.record_file_ages().map_err(bad_value)?;
         database.sync().map_err(bad_value)?;
         database.sync_and_mark();

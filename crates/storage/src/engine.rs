@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::io;
 
-use kvcore::Level;
 use rocksdb::DB;
 
 use super::compaction::WriteRate;
@@ -11,6 +10,7 @@ use super::damage::{DamageState, damaged_file_in};
 use super::error::{Damage, OpenError, chain, is_data_error};
 use super::identity::Directory;
 use super::internals::FileName;
+use super::legacy;
 use super::options::{self, StorageSettings};
 use super::trash::Trash;
 use super::wal::{self, WalDamage, WalError};
@@ -43,7 +43,7 @@ pub(super) fn prepare_logs(directory: &Directory) -> Result<CheckedLogs, OpenErr
         WalError::Io(source) => io(source),
     };
 
-    let has_copies = directory.level() >= Level::DISK_REPAIR;
+    let has_copies = legacy::has_copies(directory.level());
     let was_current_restored = has_copies && manifest::restore_current(&store).map_err(io)?;
     if !store.join("CURRENT").try_exists().map_err(io)? {
         return Err(OpenError::Unfinished { path: path.to_path_buf() });
@@ -132,8 +132,7 @@ impl Opener<'_> {
             let level = directory.level();
             blob_tags::install(&mut options, level);
             log::tables::survive_unreadable_inputs(&mut options);
-            let families =
-                options::families_with_damage(settings, auto_compactions, level, tolerated)?;
+            let families = options::families(settings, auto_compactions, level, tolerated)?;
             DB::open_cf_descriptors(&options, directory.store(), families)
         };
 
@@ -172,7 +171,7 @@ impl Opener<'_> {
     fn inspect(&self, tolerated: &[u64]) -> Result<DB, rocksdb::Error> {
         let options = options::database(self.settings, false)?;
         let level = self.directory.level();
-        let families = options::families_with_damage(self.settings, false, level, tolerated)?;
+        let families = options::families(self.settings, false, level, tolerated)?;
         DB::open_cf_descriptors_read_only(&options, self.directory.store(), families, false)
     }
 

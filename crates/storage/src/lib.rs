@@ -36,6 +36,7 @@ mod inspect;
 mod internals;
 pub mod keys;
 mod latency;
+mod legacy;
 mod log;
 mod lost_logs;
 mod manifest;
@@ -81,6 +82,7 @@ pub use identity::{
     AcceptError, FORMAT_FILE, Identity, VOLUME_ENTRIES, discard_directory, lock_directory,
 };
 pub use latency::{DiskMeters, LatencyMeter, disk_traffic};
+pub use legacy::is_below_floor;
 pub use options::StorageSettings;
 pub use page::{Page, PageRecord, PageRequest};
 pub use pressure::WriteMeter;

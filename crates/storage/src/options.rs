@@ -163,22 +163,37 @@ pub(super) fn database(
     Ok(options)
 }
 
-/// Builds the column family descriptors. `level` is the feature level of the data directory. Fails
-/// if RocksDB does not recognize an option that is set by name.
+/// Builds the column family descriptors. `level` is the feature level of the data directory. The
+/// `damaged` table files of `data` and `log` need not be readable at all.
 pub(super) fn families(
     settings: &StorageSettings,
     auto_compactions: bool,
     level: Level,
+    damaged: &[u64],
 ) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
-    families_with_damage(settings, auto_compactions, level, &[])
+    describe_families(settings, level, |family, options| {
+        options.set_disable_auto_compactions(!auto_compactions);
+        if family != Family::Meta && !damaged.is_empty() {
+            internals::tolerate_tables(options, damaged);
+        }
+    })
 }
 
-/// Like [`families`]. The `damaged` table files of `data` and `log` need not be readable at all.
-pub(super) fn families_with_damage(
+/// Like [`families`], for the shadow of a stopped store. It writes no blob files, which would lack tags.
+pub(super) fn shadow_families(
     settings: &StorageSettings,
-    auto_compactions: bool,
+) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
+    describe_families(settings, Level::FLOOR, |_, options| {
+        options.set_disable_auto_compactions(true);
+        options.set_enable_blob_files(false);
+    })
+}
+
+/// Fails if RocksDB does not recognize an option that is set by name.
+fn describe_families(
+    settings: &StorageSettings,
     level: Level,
-    damaged: &[u64],
+    adjust: impl Fn(Family, &mut Options),
 ) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
     let cache = Cache::new_lru_cache(settings.block_cache_bytes);
     let memtables = MemtableShare::of(settings);
@@ -186,14 +201,11 @@ pub(super) fn families_with_damage(
         .into_iter()
         .map(|family| {
             let mut options = match family {
-                Family::Data => data(&cache, memtables, level)?,
+                Family::Data => data(&cache, memtables)?,
                 Family::Log => log(&cache, memtables, level),
                 Family::Meta => meta(&cache, memtables),
             };
-            options.set_disable_auto_compactions(!auto_compactions);
-            if family != Family::Meta && !damaged.is_empty() {
-                internals::tolerate_tables(&mut options, damaged);
-            }
+            adjust(family, &mut options);
             Ok(ColumnFamilyDescriptor::new(family.name(), options))
         })
         .collect()
@@ -220,7 +232,7 @@ impl MemtableShare {
     }
 }
 
-fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options, rocksdb::Error> {
+fn data(cache: &Cache, memtables: MemtableShare) -> Result<Options, rocksdb::Error> {
     let mut options = common(&table(Some(cache), true));
     // Below level 0, no file holds records of two generations. A swept generation is dropped with
     // its files, and a snapshot is ingested into the bottommost level. Otherwise both operations
@@ -235,7 +247,7 @@ fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options
     tombstones::configure(&mut options);
     // Blob garbage collection stays off: RocksDB would move the oldest blobs in every compaction,
     // whether their files hold garbage or not. `compaction` runs it when they do.
-    options.set_enable_blob_files(level >= Level::BLOB_FILES);
+    options.set_enable_blob_files(true);
     options.set_min_blob_size(BLOB_BYTES_MIN);
     options.set_blob_file_size(2 * FILE_BYTES);
     options.set_blob_compression_type(DBCompressionType::Lz4);

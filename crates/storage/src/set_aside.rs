@@ -45,7 +45,7 @@ impl SetAsideStore {
     /// Returns whether a data directory's feature level allows setting its store aside.
     #[must_use]
     pub fn is_supported(directory: &Path) -> bool {
-        identity::read_level(directory).is_ok_and(|level| level >= Some(Level::DISK_REPAIR))
+        identity::read_level(directory).is_ok_and(|level| level >= Some(Level::FLOOR))
     }
 
     /// Lists the stores of a data directory that still have files.

@@ -10,7 +10,7 @@ use std::io;
 use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::Path;
 
-use kvcore::{Level, codec};
+use kvcore::codec;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::damage::is_io_damage;
 use super::identity::{self, sync_directory};
-use super::small_files;
+use super::{legacy, small_files};
 
 const CHECKSUM_BYTES: usize = 8;
 
@@ -87,8 +87,7 @@ impl SidecarFile {
 
         let _guard = WRITING.lock();
         small_files::replace(directory, self.name(), &bytes)?;
-        let level = identity::read_level(directory).ok().flatten();
-        if Self::COPIED.contains(&self) && level >= Some(Level::DISK_REPAIR) {
+        if Self::COPIED.contains(&self) && !legacy::is_below_floor(directory) {
             small_files::replace(directory, &small_files::copy_of(self.name()), &bytes)?;
         }
         Ok(())

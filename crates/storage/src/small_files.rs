@@ -1,4 +1,4 @@
-//! Second copies of the data directory's small files, from feature level 18.
+//! Second copies of the data directory's small files.
 //!
 //! The copy of `NAME` is `NAME.copy`. A reader takes the later of the valid ones. RocksDB's `CURRENT`
 //! needs no copy, because it only names the manifest.
@@ -7,10 +7,9 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use kvcore::Level;
-
 use super::database::Database;
 use super::identity::{self, sync_directory};
+use super::legacy;
 use super::sidecar::SidecarFile;
 
 /// Returns the name of a file's second copy.
@@ -36,8 +35,7 @@ pub(super) fn replace(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<
 impl Database {
     /// Writes the copies that are missing, and replaces a damaged file with its copy.
     pub(super) fn restore_small_files(&self) {
-        let level = self.inner.directory.level();
-        if level < Level::DISK_REPAIR {
+        if !legacy::has_copies(self.inner.directory.level()) {
             return;
         }
 

@@ -37,6 +37,7 @@ use super::error::{Damage, OpenError, StorageError, chain};
 use super::identity::{self, FORMAT_FILE, LOCK_FILE, STORE};
 use super::internals::{Files, TableItem};
 use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange, LOG_KEY_BYTES, MetaKey};
+use super::legacy;
 use super::read_point::scan_options;
 use super::wal::{self, Position, WalError};
 use super::{codec, log, outdated, synced};
@@ -136,9 +137,8 @@ impl StoppedStore {
         if outdated::is_marked(path) {
             losses.push("it is marked as having lost writes".to_owned());
         }
-        // Below feature level 6, the synced marks may not exist.
         let is_unmarked =
-            |name| level >= Level::SYNC_MARKS && synced::read_mark(path, name).is_none();
+            |name| legacy::has_marks(level) && synced::read_mark(path, name).is_none();
         for name in [synced::WAL, synced::MANIFEST] {
             if is_unmarked(name) {
                 losses.push(format!(

@@ -142,10 +142,8 @@ impl StoreHandle {
             }
             WriteOp::Cluster { state } => {
                 batch.put_cf(meta, keys::CLUSTER, codec::encode(&**state));
-                if state.level >= Level::VIEW_DELTAS {
-                    let range = keys::cluster_changes();
-                    batch.delete_range_cf(meta, range.from, range.to);
-                }
+                let range = keys::cluster_changes();
+                batch.delete_range_cf(meta, range.from, range.to);
             }
             WriteOp::ClusterChange { change } => {
                 batch.put_cf(meta, keys::cluster_change(change.to), codec::encode(change));

@@ -2,7 +2,7 @@
 //!
 //! A mark distinguishes a tail torn by a power failure from data that the disk has lost
 //! ([`super::wal`]). A background thread writes it after the sync that it describes, so it lags by
-//! about a second and is never ahead. From feature level 18, each mark has a second copy, and a
+//! about a second and is never ahead. Each mark has a second copy, and a
 //! checksum that tells the marked file from another file of the same name.
 
 use std::fs::{self, File};
@@ -10,7 +10,6 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use kvcore::Level;
 use parking_lot::MutexGuard;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -106,7 +105,7 @@ impl Database {
         let end = wal::end(&store).ok();
         if let Some(marked) = marked.filter(|it| end.is_some_and(|end| end <= it.position)) {
             // Rewrite the mark, so that an idle disk is measured too. Errors are handled as below.
-            let _ = self.write_copy(&self.path().join(WAL), &self.encode(marked));
+            let _ = self.write_copy(&self.path().join(WAL), &encode(marked));
             let _ = self.write_mark(WAL, marked);
             return;
         }
@@ -125,12 +124,11 @@ impl Database {
     /// Writes the copies of a mark that differ from it. The second copy goes first, so that one is
     /// valid even if the first changes its size.
     fn write_mark(&self, name: &str, mark: SyncMark) -> io::Result<()> {
-        let bytes = self.encode(mark);
+        let bytes = encode(mark);
         let [first, second] = small_files::both(self.path(), name);
-        let has_second = self.inner.directory.level() >= Level::DISK_REPAIR;
 
         let mut written = Ok(());
-        for path in has_second.then_some(second).into_iter().chain([first]) {
+        for path in [second, first] {
             if !fs::read(&path).is_ok_and(|stored| stored == bytes) {
                 written = written.and(self.write_copy(&path, &bytes));
             }
@@ -141,11 +139,6 @@ impl Database {
     /// Counts as a sync. On a frozen volume, this write may be the only call that blocks.
     fn write_copy(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         self.meters().syncs.time(|| write_in_place(path, bytes))
-    }
-
-    fn encode(&self, mark: SyncMark) -> Vec<u8> {
-        let checksum = mark.checksum.filter(|_| self.inner.directory.level() >= Level::DISK_REPAIR);
-        encode(SyncMark { checksum, ..mark })
     }
 }
 

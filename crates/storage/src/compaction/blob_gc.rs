@@ -172,7 +172,6 @@ mod tests {
         let mut fixture = Fixture::with_replica(1);
         fixture.write(vec![WriteOp::View { state: view(1) }]);
         let database = fixture.database.clone();
-        database.enable_blobs_if_supported();
         // Each generation gets its own table file, and each step of a compaction takes one file.
         let one_file = [("max_compaction_bytes", "1")];
         database.inner.db.set_options_cf(database.family(Family::Data), &one_file).unwrap();

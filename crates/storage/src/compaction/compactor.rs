@@ -83,7 +83,6 @@ impl Compactor {
     /// Runs the work that is due at `now`, which may take a long time. Call it a few times a
     /// second. Returns the partitions whose replicas were found to be corrupt, with the errors.
     pub fn step(&mut self, now: Instant) -> Vec<(PartitionId, String)> {
-        self.database.enable_blobs_if_supported();
         self.measure(now);
         self.maintain_fenced_families();
         let is_requested = self.database.compaction_work().requested.running;

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kvcore::storage::Progress;
-use kvcore::{Generation, GroupId, Level, LogIndex, ReplicaId};
+use kvcore::{Generation, GroupId, LogIndex, ReplicaId};
 use raft::eraftpb::EntryType;
 use serde::{Deserialize, Serialize};
 
@@ -111,10 +111,6 @@ impl Database {
 
 impl AgeSampler {
     fn step(&mut self, database: &Database, now: Instant) -> Result<(), StorageError> {
-        if !database.records_ages() {
-            return Ok(());
-        }
-
         if database.inner.damage.are_ages_outdated.swap(false, Ordering::Relaxed) {
             self.store_last_flushed(database)?;
             database.record_file_ages()?;
@@ -150,9 +146,6 @@ impl Database {
     /// Records the applied indexes for the files that exist now.
     pub(crate) fn record_file_ages(&self) -> Result<(), StorageError> {
         self.store_rewrite_record()?;
-        if !self.records_ages() {
-            return Ok(());
-        }
 
         let ages = Ages::load(self.files())?;
         let mut sample = self.sample_ages()?;
@@ -164,10 +157,6 @@ impl Database {
             *applied = self.before_empty_entries(*group, *applied);
         }
         self.store_sample(&ages, &sample)
-    }
-
-    fn records_ages(&self) -> bool {
-        self.inner.directory.level() >= Level::MERGED_REBUILDS
     }
 
     /// Reads the fields in the order that makes their bounds hold during concurrent writes.

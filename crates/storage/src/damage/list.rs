@@ -1,7 +1,7 @@
 //! The file `DAMAGED`, which carries the damaged files across a restart, and how RocksDB's errors
 //! name such files.
 //!
-//! Each line has a file's name. From feature level 18, `:` and the generations that still need the
+//! Each line has a file's name. A `:` and the generations that still need the
 //! file may follow, as in `000012.sst: 7/2 9/1`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 
-use kvcore::{Generation, Level};
+use kvcore::Generation;
 use placement::PartitionId;
 
 use super::{GenerationId, is_damage};
@@ -57,17 +57,12 @@ fn parse_generation(text: &str) -> Option<GenerationId> {
     Some((PartitionId::new(partition.parse().ok()?), Generation(generation.parse().ok()?)))
 }
 
-/// Replaces the list, with only what a directory of this feature level may have.
-pub(super) fn save(directory: &Path, list: &List, level: Level) -> io::Result<()> {
-    let has_details = level >= Level::DISK_REPAIR;
+/// Replaces the list.
+pub(super) fn save(directory: &Path, list: &List) -> io::Result<()> {
     let mut text = String::new();
     for (name, dependents) in list {
-        if matches!(name, FileName::Blob(_)) && !has_details {
-            continue;
-        }
-
         text.push_str(&name.to_string());
-        if let Some(dependents) = dependents.as_ref().filter(|_| has_details) {
+        if let Some(dependents) = dependents {
             text.push(':');
             for (partition, generation) in dependents {
                 write!(text, " {partition}/{generation}").expect("writing to a string cannot fail");
@@ -159,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_has_only_names_of_table_files_below_level_18() {
+    fn the_list_round_trips() {
         let directory = tempfile::tempdir().unwrap();
         let dependents = BTreeSet::from([(PartitionId::new(7), Generation(2))]);
         let list = List::from([
@@ -168,14 +163,10 @@ mod tests {
             (FileName::Table(12), Some(dependents)),
             (FileName::Blob(5), None),
         ]);
-        let saved = |level| {
-            save(directory.path(), &list, level).unwrap();
-            fs::read_to_string(directory.path().join(LIST)).unwrap()
-        };
+        save(directory.path(), &list).unwrap();
 
-        assert_eq!(saved(Level::DIAGNOSTICS), "000003.sst\n000004.sst\n000012.sst\n");
         let detailed = "000003.sst\n000004.sst:\n000012.sst: 7/2\n000005.blob\n";
-        assert_eq!(saved(Level::DISK_REPAIR), detailed);
+        assert_eq!(fs::read_to_string(directory.path().join(LIST)).unwrap(), detailed);
         assert_eq!(load(directory.path()), list);
     }
 }

@@ -221,7 +221,7 @@ impl Database {
 
         let files = self.inner.damage.files.lock().clone();
         let list = files.into_iter().map(|(name, file)| (name, file.dependents)).collect();
-        if let Err(error) = list::save(self.path(), &list, self.inner.directory.level()) {
+        if let Err(error) = list::save(self.path(), &list) {
             tracing::warn!(%error, "cannot store the list of damaged files");
         }
     }

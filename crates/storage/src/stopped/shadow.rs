@@ -128,8 +128,8 @@ impl Shadow {
             options.set_track_and_verify_wals_in_manifest(false);
             options.set_paranoid_checks(false);
         }
-        blob_tags::install(&mut options, Level::INITIAL);
-        let families = options::families(&settings, false, Level::INITIAL)?;
+        blob_tags::install(&mut options, Level::FLOOR);
+        let families = options::shadow_families(&settings)?;
         DB::open_cf_descriptors(&options, self.path(), families)
     }
 }

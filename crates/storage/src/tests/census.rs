@@ -113,7 +113,6 @@ pub(super) fn with_blob_files() -> Fixture {
         ]);
     }
     fixture.database.raise_level(Level::NEWEST).unwrap();
-    fixture.database.enable_blobs_if_supported();
     fixture
 }
 

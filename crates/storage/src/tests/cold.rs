@@ -61,7 +61,6 @@ fn a_scan_of_many_blob_files_reads_only_a_little_ahead_in_each() {
 
     let mut fixture = with_settings(StorageSettings { block_cache_bytes: 2 << 20, ..settings() });
     fixture.write(vec![WriteOp::View { state: view(1) }]);
-    fixture.database.enable_blobs_if_supported();
     let value = record(1, &varied_bytes(1, VALUE_BYTES));
     for file in 0..FILES {
         let keys = (0..VALUES_PER_FILE).map(|it| key(it * FILES + file));
@@ -90,7 +89,6 @@ fn the_core_reads_no_file_and_never_sees_a_cold_key_as_absent() {
     const GENERATIONS: u64 = 30;
     let mut fixture = with_small_cache();
     fixture.write(vec![WriteOp::View { state: view(1) }]);
-    fixture.database.enable_blobs_if_supported();
     let value = |number: u32| {
         record(1, &varied_bytes(1, if number.is_multiple_of(50) { 5000 } else { 300 }))
     };

@@ -5,8 +5,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvcore::Generation;
 use kvcore::storage::WriteOp;
-use kvcore::{Generation, Level};
 use placement::PartitionId;
 use rocksdb::perf::PerfMetric;
 
@@ -27,10 +27,10 @@ struct CompactedStore {
 }
 
 impl CompactedStore {
-    fn at(level: Level) -> Self {
-        let fixture = Fixture::with_replica(1);
-        let mut store = Self::of(fixture);
-        store.raise(level);
+    fn new() -> Self {
+        let mut store = Self::of(Fixture::with_replica(1));
+        store.fixture.write(vec![WriteOp::View { state: view(1) }]);
+        store.idle();
         store
     }
 
@@ -40,11 +40,12 @@ impl CompactedStore {
         Self { fixture, compactor, clock_offset: Duration::ZERO }
     }
 
-    fn raise(&mut self, level: Level) {
-        let mut state = view(1);
-        Arc::make_mut(&mut state).level = level;
-        self.fixture.write(vec![WriteOp::View { state }]);
-        self.idle();
+    /// Release 0.1.0 kept large values in table files.
+    fn set_blob_files(&self, are_enabled: bool) {
+        let database = &self.fixture.database;
+        let value = are_enabled.to_string();
+        let option = [("enable_blob_files", value.as_str())];
+        database.inner.db.set_options_cf(database.family(Family::Data), &option).unwrap();
     }
 
     /// Runs the compactor through half a minute without writes. Returns the corruption that it
@@ -89,11 +90,12 @@ fn large(number: u32) -> bytes::Bytes {
 }
 
 #[test]
-fn large_values_go_to_blob_files_from_level_7_on_and_count_as_data() {
-    let mut store = CompactedStore::at(Level::OVERLAPPING_PLAN_RECOVERY);
+fn large_values_go_to_blob_files_and_count_as_data() {
+    let mut store = CompactedStore::new();
+    store.set_blob_files(false);
     store.fill(&[1]);
     assert!(store.blob_files().is_empty());
-    store.raise(Level::BLOB_FILES);
+    store.set_blob_files(true);
     store.fill(&[1]);
     let written = store.blob_files().len();
     assert!(written > 0);
@@ -112,7 +114,8 @@ fn large_values_go_to_blob_files_from_level_7_on_and_count_as_data() {
 
 #[test]
 fn a_compaction_that_writes_a_blob_file_may_end_with_a_deleted_generation() {
-    let mut store = CompactedStore::at(Level::OVERLAPPING_PLAN_RECOVERY);
+    let mut store = CompactedStore::new();
+    store.set_blob_files(false);
     let database = store.fixture.database.clone();
     let merge_level0 = |level| {
         database.flush(&[Family::Data]);
@@ -126,7 +129,7 @@ fn a_compaction_that_writes_a_blob_file_may_end_with_a_deleted_generation() {
     merge_level0(6);
     store.fixture.put(1, &0_u32.to_be_bytes(), large(0));
     store.fixture.flush();
-    store.raise(Level::BLOB_FILES);
+    store.set_blob_files(true);
 
     store.fixture.put(2, b"key", record(1, b"value"));
     database.delete_generation(PARTITION, Generation(2)).unwrap();
@@ -139,8 +142,9 @@ fn a_compaction_that_writes_a_blob_file_may_end_with_a_deleted_generation() {
 
 #[test]
 fn an_idle_node_reclaims_the_space_of_a_few_large_values_among_many_small_ones() {
-    for level in [Level::OVERLAPPING_PLAN_RECOVERY, Level::BLOB_FILES] {
-        let mut store = CompactedStore::at(level);
+    for has_blob_files in [false, true] {
+        let mut store = CompactedStore::new();
+        store.set_blob_files(has_blob_files);
         let small =
             (0..20_000_u32).map(|it| put(1, &(u64::from(it) << 27).to_be_bytes(), record(1, b"v")));
         store.fixture.write(small.collect());
@@ -156,7 +160,7 @@ fn an_idle_node_reclaims_the_space_of_a_few_large_values_among_many_small_ones()
 
 #[test]
 fn a_listing_scans_no_tombstones_once_the_deletions_have_ended() {
-    let mut store = CompactedStore::at(Level::NEWEST);
+    let mut store = CompactedStore::new();
     let keys = (0..5000_u32).map(|it| put(1, &it.to_be_bytes(), record(1, b"v")));
     store.fixture.write(keys.collect());
     store.delete(0..5000);
@@ -175,7 +179,7 @@ fn a_listing_scans_no_tombstones_once_the_deletions_have_ended() {
 #[test]
 fn a_replica_that_has_moved_away_leaves_nothing_in_the_blob_files_that_it_shared() {
     for has_damage in [false, true] {
-        let mut store = CompactedStore::at(Level::NEWEST);
+        let mut store = CompactedStore::new();
         store.fill(&[1, 2]);
         let database = store.fixture.database.clone();
         database.compact(crate::keys::Family::Data, &crate::keys::everything(), None);
@@ -194,7 +198,7 @@ fn a_replica_that_has_moved_away_leaves_nothing_in_the_blob_files_that_it_shared
 
 #[test]
 fn garbage_collection_reports_a_damaged_blob_and_continues_when_the_replica_is_replaced() {
-    let mut store = CompactedStore::at(Level::NEWEST);
+    let mut store = CompactedStore::new();
     store.fill(&[1]);
     let file = File::options().write(true).open(&store.blob_files()[0]).unwrap();
     // Within the first value.
@@ -215,7 +219,7 @@ fn garbage_collection_reports_a_damaged_blob_and_continues_when_the_replica_is_r
 
 #[test]
 fn damage_to_a_deleted_value_does_not_block_garbage_collection() {
-    let mut store = CompactedStore::at(Level::NEWEST);
+    let mut store = CompactedStore::new();
     store.fill(&[1]);
     File::options()
         .write(true)
@@ -230,7 +234,7 @@ fn damage_to_a_deleted_value_does_not_block_garbage_collection() {
 
 #[test]
 fn reclaiming_follows_its_pace_unless_an_operator_requested_it() {
-    let mut store = CompactedStore::at(Level::NEWEST);
+    let mut store = CompactedStore::new();
     let database = store.fixture.database.clone();
     store.fill(&[1]);
     store.delete((0..LARGE).step_by(2));
@@ -255,7 +259,7 @@ fn reclaiming_follows_its_pace_unless_an_operator_requested_it() {
 
 #[test]
 fn a_requested_compaction_reports_its_progress_and_the_space_that_it_freed() {
-    let mut store = CompactedStore::at(Level::NEWEST);
+    let mut store = CompactedStore::new();
     let database = store.fixture.database.clone();
     store.fill(&[1]);
     store.fill(&[1]);
@@ -275,7 +279,7 @@ fn a_requested_compaction_reports_its_progress_and_the_space_that_it_freed() {
 
 #[test]
 fn a_truncated_blob_file_is_deleted_only_once_it_is_unreferenced() {
-    let mut store = CompactedStore::at(Level::NEWEST);
+    let mut store = CompactedStore::new();
     store.fill(&[1]);
     let truncated = store.blob_files()[0].clone();
     File::options().write(true).open(&truncated).unwrap().set_len(4 * MIB).unwrap();
@@ -292,7 +296,7 @@ fn a_truncated_blob_file_is_deleted_only_once_it_is_unreferenced() {
 
 #[test]
 fn a_trickle_of_deletions_is_flushed_only_if_listings_skip_its_tombstones() {
-    let mut store = CompactedStore::at(Level::NEWEST);
+    let mut store = CompactedStore::new();
     let database = store.fixture.database.clone();
     let table_files = |store: &CompactedStore| files(store.fixture.directory.path(), "sst");
     let before = table_files(&store);

@@ -206,7 +206,9 @@ fn the_marked_wal_file_may_be_missing_only_once_it_is_flushed() {
 
     let started = fixture.crash();
     drop(open(started.path()));
-    fs::copy(lost.path().join("SYNCED"), started.path().join("SYNCED")).unwrap();
+    for name in ["SYNCED", "SYNCED.copy"] {
+        fs::copy(lost.path().join(name), started.path().join(name)).unwrap();
+    }
     fixture.flush();
     for copy in [started, fixture.crash()] {
         // RocksDB may have already deleted the file in the background.
@@ -270,7 +272,9 @@ fn an_unwritten_sector_loses_no_synced_data() {
     }
     assert_eq!(records_in(without(synced).path()), RECORDS / 2);
     let unmarked = without(synced);
-    fs::remove_file(unmarked.path().join("SYNCED")).unwrap();
+    for name in ["SYNCED", "SYNCED.copy"] {
+        fs::remove_file(unmarked.path().join(name)).unwrap();
+    }
     assert!(is_rejected(unmarked));
 }
 

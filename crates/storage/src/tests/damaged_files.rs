@@ -45,7 +45,6 @@ fn write_round(fixture: &mut Fixture, partition: PartitionId, round: u64, bytes:
 /// current ones in one level 0 file.
 fn store(bytes: usize) -> Fixture {
     let mut fixture = Fixture::at_newest_level();
-    fixture.database.enable_blobs_if_supported();
     for partition in PARTITIONS {
         let group = GroupId::of_partition(partition);
         fixture.write(vec![
@@ -263,7 +262,7 @@ fn a_scrub_finds_a_stale_value_in_a_file_without_tags() {
     /// The file's header, and the first record.
     const FIRST_BYTES: usize = 30 + 32 + 16 + LARGE + 22;
 
-    let mut fixture = super::stale_values::store_at(kvcore::Level::DISK_REPAIR);
+    let mut fixture = super::stale_values::store_at(kvcore::Level::FLOOR);
     let mut files = Vec::new();
     for version in [1, 2] {
         fixture.put(1, b"key1", record(version, &varied_bytes(2 * version, LARGE)));

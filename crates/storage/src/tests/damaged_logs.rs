@@ -155,20 +155,6 @@ fn without_any_copy_of_a_mark_the_logs_stay_in_doubt_across_restarts() {
 }
 
 #[test]
-fn a_directory_below_level_18_gets_no_copies_and_needs_no_mark() {
-    let fixture = Fixture::with_replica(1);
-    SidecarFile::Starts.write(fixture.directory.path(), &1_u8).unwrap();
-    fixture.database.sync_and_mark();
-
-    let copy = fixture.crash();
-    let names = fs::read_dir(copy.path()).unwrap().map(|entry| entry.unwrap().path());
-    assert_eq!(names.filter(|it| it.extension().is_some_and(|it| it == "copy")).count(), 0);
-    assert_eq!(fs::read(copy.path().join("SYNCED")).unwrap().len(), 24);
-    fs::remove_file(copy.path().join("SYNCED")).unwrap();
-    assert!(!open(copy.path()).1.replicas[0].record.is_log_in_doubt);
-}
-
-#[test]
 fn a_small_file_is_restored_at_the_next_start() {
     let mut fixture = Fixture::with_replica(1);
     SidecarFile::Starts.write(fixture.directory.path(), &7_u8).unwrap();

@@ -39,7 +39,6 @@ struct Store {
 impl Store {
     fn new() -> Self {
         let mut fixture = Fixture::at_newest_level();
-        fixture.database.enable_blobs_if_supported();
         for group in [BEFORE, AFTER].map(GroupId::of_partition) {
             fixture.write(vec![
                 WriteOp::Replica { group, record: replica_record(1) },

@@ -48,7 +48,6 @@ impl Compactors {
 fn store() -> Fixture {
     let mut fixture = Fixture::with_replica(1);
     fixture.write(vec![WriteOp::View { state: view(1) }]);
-    fixture.database.enable_blobs_if_supported();
     fixture
 }
 

@@ -2,6 +2,7 @@
 
 use std::assert_matches;
 use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 
 use kvcore::cluster::ClusterState;
@@ -26,7 +27,7 @@ fn an_identity_is_created_once_and_persisted() {
     assert_eq!(second, first);
     assert_eq!(
         fs::read_to_string(path.join("FORMAT")).unwrap(),
-        "ringkv data directory, format 1\n"
+        "ringkv data directory, format 18\n"
     );
 }
 
@@ -98,11 +99,39 @@ fn a_directory_is_marked_before_it_holds_a_state_that_older_binaries_cannot_read
     let mark = |fixture: &Fixture| fs::read_to_string(fixture.directory.path().join("FORMAT"));
     let at = |level: Level| Arc::new(ClusterState { level, ..(*view(7)).clone() });
     fixture.write(vec![WriteOp::View { state: at(Level::INITIAL) }]);
-    assert_eq!(mark(&fixture).unwrap(), "ringkv data directory, format 1\n");
-    fixture.write(vec![WriteOp::View { state: at(Level::REPAIRS) }]);
-    assert_eq!(mark(&fixture).unwrap(), "ringkv data directory, format 2\n");
+    assert_eq!(mark(&fixture).unwrap(), "ringkv data directory, format 18\n");
+    fixture.write(vec![WriteOp::View { state: at(Level::NEWEST) }]);
+    assert_eq!(mark(&fixture).unwrap(), "ringkv data directory, format 19\n");
     let (_, boot) = open(fixture.crash().path());
-    assert_eq!(boot.view, Some(at(Level::REPAIRS)));
+    assert_eq!(boot.view, Some(at(Level::NEWEST)));
+}
+
+/// Makes a directory look like one of level 1, which has neither marks nor second copies.
+fn lower_to_level_1(path: &Path) {
+    for name in ["FORMAT.copy", "SYNCED", "SYNCED.copy", "SYNCED-MANIFEST", "SYNCED-MANIFEST.copy"]
+    {
+        crate::identity::remove_if_present(&path.join(name)).unwrap();
+    }
+    fs::write(path.join("FORMAT"), "ringkv data directory, format 1\n").unwrap();
+}
+
+#[test]
+fn an_old_directory_is_raised_but_its_view_keeps_its_level() {
+    let mut fixture = Fixture::with_replica(1);
+    let old_view = Arc::new(ClusterState { level: Level::INITIAL, ..(*view(7)).clone() });
+    fixture.write(vec![WriteOp::View { state: Arc::clone(&old_view) }]);
+    let copy = fixture.crash();
+    lower_to_level_1(copy.path());
+    assert!(crate::is_below_floor(copy.path()));
+
+    // The second start must not take the old directory's missing marks for lost ones.
+    for _ in 0..2 {
+        let (_database, boot, _) = try_open(copy.path()).unwrap();
+        assert!(!crate::is_below_floor(copy.path()));
+        assert_eq!(boot.view.as_ref(), Some(&old_view));
+        assert_eq!(boot.replicas[0].record, replica_record(1));
+    }
+    assert!(copy.path().join("FORMAT.copy").exists());
 }
 
 #[test]
@@ -126,8 +155,11 @@ fn a_cluster_with_another_hash_is_rejected_and_the_error_names_both_hashes() {
         let fixture = Fixture::new();
         let meta = fixture.database.family(Family::Meta);
         fixture.database.inner.db.put_cf(meta, key, &state).unwrap();
-        let error = try_open(fixture.crash().path()).unwrap_err();
+        let copy = fixture.crash();
+        lower_to_level_1(copy.path());
+        let error = try_open(copy.path()).unwrap_err();
         assert!(matches!(error, OpenError::OtherHash { .. }), "{error}");
+        assert!(crate::is_below_floor(copy.path()), "its own release must still open it");
         let text = crate::error::chain(&error);
         assert!(text.contains("kvnode backup"), "{text}");
         assert!(text.contains("uses hash xxh3-64 (seed 0, raw-bytes, version 1)"), "{text}");

@@ -128,7 +128,7 @@ fn a_new_manifest_that_loses_its_end_before_it_is_marked_never_opens_without_the
     // The next start flushes the WAL and creates a new manifest. It is killed before it advances
     // the marks.
     drop(open(started.path()));
-    for mark in ["SYNCED", "SYNCED-MANIFEST"] {
+    for mark in ["SYNCED", "SYNCED.copy", "SYNCED-MANIFEST", "SYNCED-MANIFEST.copy"] {
         fs::copy(killed.path().join(mark), started.path().join(mark)).unwrap();
     }
     let bytes = fs::read(manifest(started.path())).unwrap();

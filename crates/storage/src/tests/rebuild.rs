@@ -45,7 +45,6 @@ impl Replica {
         let mut state = view(1);
         Arc::make_mut(&mut state).level = level;
         fixture.write(vec![WriteOp::View { state }]);
-        fixture.database.enable_blobs_if_supported();
         fixture.write(vec![WriteOp::Replica { group: group(), record: replica_record(1) }]);
 
         let mut replica = Self { fixture, rows: Rows::new(), value_bytes };
@@ -239,8 +238,7 @@ enum Rewrite {
 /// Returns a replica whose rows of index 15 were written again, and are now in a damaged file.
 fn rewritten(rewrite: Rewrite) -> Replica {
     let is_old = matches!(rewrite, Rewrite::Unrecorded | Rewrite::UnrecordedBeforeUpgrade);
-    let mut replica =
-        Replica::at(if is_old { Level::MERGED_REBUILDS } else { Level::NEWEST }, SMALL);
+    let mut replica = Replica::at(if is_old { Level::FLOOR } else { Level::NEWEST }, SMALL);
     replica.apply(15, 0..KEYS, 0..0);
     replica.fixture.flush();
     let database = replica.fixture.database.clone();

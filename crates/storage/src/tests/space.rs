@@ -27,11 +27,11 @@ pub fn wait_until_small(directory: &Path, bytes_max: u64) {
     }
 }
 
-/// Writes 24 MiB of incompressible data to a generation.
+/// Writes 24 MiB of incompressible data to a generation, in values that stay in table files.
 fn fill(fixture: &mut Fixture, generation: u64) {
-    for number in 0..384_u32 {
+    for number in 0..12_288_u32 {
         let seed = u64::from(number) + (generation << 32);
-        let value = varied_bytes(seed, 64 << 10);
+        let value = varied_bytes(seed, 2 << 10);
         fixture.put(generation, &number.to_be_bytes(), record(1, &value));
     }
 }

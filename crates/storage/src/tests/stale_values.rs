@@ -25,7 +25,6 @@ pub(super) fn store_at(level: Level) -> Fixture {
     let mut state = view(1);
     Arc::make_mut(&mut state).level = level;
     fixture.write(vec![WriteOp::View { state }]);
-    fixture.database.enable_blobs_if_supported();
     fixture
 }
 
@@ -93,7 +92,7 @@ fn a_value_stays_bound_when_it_is_relocated() {
 
 #[test]
 fn a_value_from_before_the_upgrade_is_readable_only_in_its_own_file() {
-    let mut fixture = store_at(Level::DISK_REPAIR);
+    let mut fixture = store_at(Level::FLOOR);
     let stale = flush_version(&mut fixture, 1);
     assert_eq!(stale[46..54], [0; 8], "a tag was written below its level");
 
@@ -123,7 +122,7 @@ fn a_stale_value_behind_the_right_tag_is_not_returned() {
 
 #[test]
 fn garbage_collection_relocates_no_stale_value() {
-    for level in [Level::DISK_REPAIR, Level::BLOB_TAGS] {
+    for level in [Level::FLOOR, Level::BLOB_TAGS] {
         let mut fixture = store_at(level);
         let stale = flush_version(&mut fixture, 1);
         flush_version(&mut fixture, 2);
@@ -170,7 +169,7 @@ fn a_stale_table_block_or_table_file_is_not_returned() {
     const SMALL: usize = 3000;
 
     for is_whole_file in [false, true] {
-        let mut fixture = store_at(Level::DISK_REPAIR);
+        let mut fixture = store_at(Level::FLOOR);
         let mut files = Vec::new();
         for version in [1, 2] {
             fixture.put(1, KEY, value(version, SMALL));

@@ -176,7 +176,6 @@ mod tests {
 
         let mut fixture = Fixture::at_newest_level();
         let database = fixture.database.clone();
-        database.enable_blobs_if_supported();
         let paused = [("disable_auto_compactions", "true")];
         database.inner.db.set_options_cf(database.family(Family::Data), &paused).unwrap();
 
