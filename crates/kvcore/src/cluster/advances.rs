@@ -14,7 +14,6 @@ use placement::{NodeId, PartitionId};
 
 use super::rules::returned_node;
 use super::state::ClusterState;
-use crate::level::Level;
 
 /// A move, the step that it is expected to be in, and the update to log.
 pub type NextAdvance = (MoveId, Option<Step>, Advance);
@@ -66,12 +65,11 @@ pub fn advances<'a>(
 /// Returns updates that block the moves of partitions without a majority. Such partitions have no
 /// leader to report on them.
 pub fn stuck_moves<'a>(
-    state: &ClusterState,
     plan: &Plan,
     stuck: &BTreeMap<PartitionId, Vec<Member>>,
     reports: impl Fn(PartitionId) -> Option<&'a Observed>,
 ) -> Vec<NextAdvance> {
-    if stuck.is_empty() || state.level < Level::REPAIRS {
+    if stuck.is_empty() {
         return Vec::new();
     }
     let is_newly_stuck = |mv: &Move| {

@@ -87,9 +87,7 @@ pub fn bootstrap_state(bootstrap: &BootstrapSpec) -> Result<ClusterState, Bootst
     let ring = RingSnapshot::publish(parts, None)?;
 
     let mut settings = ClusterSettings::new(bootstrap.policy, bootstrap.vnodes_per_node);
-    if bootstrap.level >= Level::STREAMED_SNAPSHOTS {
-        settings.transfer = super::TransferLimits::PACED;
-    }
+    settings.transfer = super::TransferLimits::PACED;
     let mut next_replica = 1;
     let mut member = |node| {
         let replica = ReplicaId(next_replica);

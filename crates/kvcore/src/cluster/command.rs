@@ -109,7 +109,7 @@ pub enum ClusterCommand {
         full: BTreeSet<NodeId>,
     },
     /// Restarts partitions that have permanently lost their majority, each from one surviving
-    /// replica.
+    /// replica. Only logs written by older versions contain this command.
     Recover {
         /// The nodes to evict.
         lost_nodes: BTreeSet<NodeId>,
@@ -232,37 +232,15 @@ impl ClusterCommand {
     #[must_use]
     pub fn since(&self) -> Level {
         match self {
-            Self::Publish { full, .. } | Self::ChooseGroup0 { full, .. } if !full.is_empty() => Level::VOTERS_WITH_SPACE,
-            Self::SetMaintenance { .. } | Self::ChooseGroup0 { .. } | Self::Recover { .. } => {
-                Level::REPAIRS
-            }
-            Self::BeginMaintenance { .. } => Level::CHECKED_MAINTENANCE,
-            Self::RecordBackup { .. } => Level::BACKUP_REPORTS,
-            Self::Scrub { .. } => Level::SCRUBS,
-            Self::SetRateLimit { .. }
-            | Self::SetUpAccess { .. }
-            | Self::CreateAccessToken { .. }
-            | Self::RevokeAccessToken(_) => Level::WATCHES_AND_TOKENS,
-            Self::RecoverPartitions(_) | Self::Overtake | Self::KeepLaterRing(_) => Level::RECOVERY_HISTORY,
-            Self::Stage(change) => level_of(std::slice::from_ref(change)),
-            Self::StageAll(changes) => level_of(changes),
-            Self::StageMeasured { .. } => Level::POLICY_PLANS,
-            Self::StageRestricted { .. } => Level::RESTRICTED_PLANS,
-            Self::Forget(_) => Level::DIRECT_PLANS,
-            Self::SetQuota { .. } | Self::RecordUsage(_) => Level::STORAGE_QUOTAS,
             Self::ChangeAccess(_) => Level::PORTABLE_ACCESS,
-            Self::Apply(proposal) if proposal.is_direct => Level::DIRECT_PLANS,
-            Self::Apply(proposal) if proposal.may_lower_factor => Level::POLICY_PLANS,
-            Self::Apply(proposal) if proposal.kind == PlanKind::Repair => {
-                level_of(&proposal.changes).max(Level::REPAIRS)
-            }
-            Self::Apply(proposal) => level_of(&proposal.changes),
             Self::Configure(change) => change.since(),
-            Self::Idempotent(idempotent) => idempotent.command.since().max(Level::IDEMPOTENT_COMMANDS),
+            Self::Idempotent(idempotent) => idempotent.command.since(),
             Self::Register(_)
             | Self::SetHealth(_)
             | Self::Truncate { .. }
+            | Self::Stage(_)
             | Self::ClearDraft
+            | Self::Apply(_)
             | Self::Advance { .. }
             | Self::Publish { .. }
             | Self::Cancel { .. }
@@ -271,24 +249,29 @@ impl ClusterCommand {
             | Self::RecordSignals { .. }
             | Self::Evict(_)
             | Self::RetireGroup0 { .. }
+            | Self::StageAll(_)
+            | Self::SetMaintenance { .. }
+            | Self::ChooseGroup0 { .. }
+            | Self::Recover { .. }
+            | Self::Scrub { .. }
+            | Self::SetRateLimit { .. }
+            | Self::SetUpAccess { .. }
+            | Self::CreateAccessToken { .. }
+            | Self::RevokeAccessToken(_)
+            | Self::RecoverPartitions(_)
+            | Self::Overtake
+            | Self::KeepLaterRing(_)
+            | Self::RecordBackup { .. }
+            | Self::BeginMaintenance { .. }
+            | Self::StageMeasured { .. }
+            | Self::StageRestricted { .. }
+            | Self::Forget(_)
+            | Self::SetQuota { .. }
+            | Self::RecordUsage(_)
             // The proposer has already checked that every node supports the level.
-            | Self::RaiseLevel { .. } => Level::INITIAL,
+            | Self::RaiseLevel { .. } => Level::FLOOR,
         }
     }
-}
-
-fn level_of(changes: &[Change]) -> Level {
-    let level = |change: &Change| match change {
-        Change::Join(_)
-        | Change::Drain(_)
-        | Change::Remove(_)
-        | Change::Replace { .. }
-        | Change::Reweight { .. }
-        | Change::ReplaceLost { .. } => Level::INITIAL,
-        Change::Rezone { .. } => Level::REZONING,
-        Change::Rebalance(_) | Change::ReplicationFactor { .. } => Level::POLICY_PLANS,
-    };
-    changes.iter().map(level).max().unwrap_or_default()
 }
 
 /// A request to create a plan. The proposer computed the target ring from this base epoch and these

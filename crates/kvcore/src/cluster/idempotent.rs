@@ -33,7 +33,7 @@ pub struct IdempotentCommand {
 }
 
 impl ClusterCommand {
-    /// Makes the command safe to retry, from feature level 14. `base_revision` is the revision of
+    /// Makes the command safe to retry. `base_revision` is the revision of
     /// the sender's view. A command that already has an ID keeps it.
     #[must_use]
     pub fn idempotent(self, id: CommandId, base_revision: Revision) -> Self {
@@ -124,7 +124,6 @@ mod tests {
     use crate::cluster::tests::bootstrapped;
     use crate::cluster::{ClusterState, ViewChange, apply, apply_changes, checksum};
     use crate::codec;
-    use crate::level::Level;
 
     fn idempotent(state: &ClusterState, id: u64, command: ClusterCommand) -> ClusterCommand {
         command.idempotent(CommandId(id), state.revision)
@@ -180,7 +179,6 @@ mod tests {
         let mut state = before.clone();
         let command = ClusterCommand::SetMaintenance { node: NodeId::from_u128(9), on: true };
         let rejected = idempotent(&state, 1, command);
-        assert_eq!(rejected.since(), Level::IDEMPOTENT_COMMANDS);
         assert_matches!(submit(&mut state, &rejected), ClusterOutcome::Rejected(_));
         let commands = codec::encode(&vec![rejected]).into();
         let change = ViewChange { from: before.revision, to: state.revision, commands };

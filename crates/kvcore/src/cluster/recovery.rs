@@ -10,7 +10,7 @@ use placement::{NodeId, NodeName, PartitionId};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::command::{ClusterCommand, ClusterOutcome, ClusterRejection};
+use super::command::{ClusterOutcome, ClusterRejection};
 use super::histories::RecoveryId;
 use super::plans::{allocate_replica_id, record_departure, stop_waiting_for};
 use super::rules::check_down;
@@ -106,26 +106,6 @@ pub enum Continuation {
     Replica(ReplicaId, LogPosition),
     /// No replica: the partition restarts without keys.
     Empty,
-}
-
-impl RecoveryProposal {
-    /// Returns the command for a cluster at this feature level. Below level 8, partitions cannot
-    /// restart empty.
-    #[must_use]
-    pub fn into_command(self, level: Level) -> ClusterCommand {
-        if level >= Level::RECOVERY_HISTORY {
-            return ClusterCommand::RecoverPartitions(self);
-        }
-        let survivors = self.partitions.into_iter().filter_map(|(partition, from)| match from {
-            Continuation::Replica(replica, _) => Some((partition, replica)),
-            Continuation::Empty => None,
-        });
-        ClusterCommand::Recover {
-            lost_nodes: self.lost_nodes,
-            survivors: survivors.collect(),
-            at_ms: self.at_ms,
-        }
-    }
 }
 
 /// The replica that a partition was recovered from. It continues under a new ID, so that messages
@@ -278,7 +258,7 @@ pub(super) fn recover(
 }
 
 /// Returns the state that group 0 continues with after it has lost its majority. `node` becomes the
-/// only voter, and `lost_nodes` are evicted.
+/// only voter, `lost_nodes` are evicted, and the level is at least the floor.
 #[must_use]
 pub fn recover_cluster_state(
     state: &ClusterState,
@@ -288,9 +268,9 @@ pub fn recover_cluster_state(
 ) -> ClusterState {
     // The ID is unique: the incarnation is random, and recovers from a given revision only once.
     let id = RecoveryId(xxh3_64_with_seed(&state.revision.get().to_le_bytes(), incarnation.id));
-    let origin =
-        (state.level >= Level::RECOVERY_HISTORY).then(|| state.origin(id, Some(incarnation)));
+    let origin = Some(state.origin(id, Some(incarnation)));
     let mut next = state.clone();
+    next.level = state.level.or_floor();
     next.revision = Revision(next_era_start(state.revision.get()));
     next.next_replica = ReplicaId(next_era_start(state.next_replica.get()));
     let voter = Member { replica: allocate_replica_id(&mut next), node };

@@ -182,19 +182,7 @@ impl SettingsChange {
     /// Returns the feature level that the change requires.
     #[must_use]
     pub fn since(&self) -> Level {
-        if self.read_leases.is_some() {
-            Level::CONFIRMED_READS
-        } else if self.enable_redis_databases {
-            Level::REDIS_DATABASES
-        } else if self.election_timeout_ms.is_some() {
-            Level::CONFIGURABLE_ELECTION_TIMEOUT
-        } else if self.scrub_every_ms.is_some() {
-            Level::SCRUBS
-        } else if self.repair_after_ms.is_some() || self.group0_voters.is_some() {
-            Level::REPAIRS
-        } else {
-            Level::INITIAL
-        }
+        if self.read_leases.is_some() { Level::CONFIRMED_READS } else { Level::FLOOR }
     }
 }
 

@@ -256,15 +256,6 @@ pub fn initial_state(
         return Err(InitError::Seed(seed));
     }
 
-    let outdated = candidates.iter().find(|it| it.level < Level::CONFIGURABLE_ELECTION_TIMEOUT);
-    if let Some(outdated) = outdated.filter(|_| options.election_timeout_ms.is_some()) {
-        return Err(InitError::Rejected {
-            address: outdated.address.clone(),
-            cluster,
-            reason: "its version cannot set the election timeout: upgrade it".to_owned(),
-        });
-    }
-
     let outdated = candidates.iter().find(|it| it.level < Level::CLOSURES);
     if let Some(outdated) = outdated.filter(|_| options.is_filling) {
         return Err(InitError::Rejected {
@@ -282,11 +273,11 @@ pub fn initial_state(
         vnodes_per_node: options.vnodes_per_node,
         policy: options.policy,
         now_ms,
-        level: candidates.iter().map(|it| it.level).min().unwrap_or_default(),
+        level: candidates.iter().map(|it| it.level).min().unwrap_or(Level::FLOOR),
     })?;
     state.settings.election_timeout_ms = options.election_timeout_ms;
     state.settings.starts_filling = options.is_filling;
-    state.settings.redis_databases = state.level >= Level::REDIS_DATABASES;
+    state.settings.redis_databases = true;
     Ok(state)
 }
 
@@ -302,6 +293,9 @@ pub fn check_offer(
     }
     if state.revision != BOOTSTRAP_REVISION {
         return Err("invalid initial cluster state".to_owned());
+    }
+    if state.level < Level::FLOOR {
+        return Err(format!("feature level {} is too old: upgrade all initial nodes", state.level));
     }
     seed.filter(|seed| seed.cluster != state.cluster).map_or(Ok(()), |seed| Err(seed.to_string()))
 }

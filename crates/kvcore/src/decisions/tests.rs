@@ -268,6 +268,8 @@ fn a_node_accepts_only_an_initial_state_that_includes_it_and_displaces_no_cluste
     let seed = |cluster| SeedInCluster { address: "s".to_owned(), cluster: ClusterId(cluster) };
     assert_eq!(bootstrap::check_offer(node(1), &state, Some(&seed(77))), Ok(()));
     assert_eq!(bootstrap::check_offer(node(1), &state, Some(&seed(78))), Err(seed(78).to_string()));
+    let old = crate::cluster::ClusterState { level: Level::INITIAL, ..state.clone() };
+    assert!(bootstrap::check_offer(node(1), &old, None).unwrap_err().contains("too old"));
     let error = bootstrap::check_offer(node(4), &state, None).unwrap_err();
     assert_eq!(error, "this node is not one of the initial nodes");
     let later = ClusterState { revision: Revision(2), ..state };

@@ -3,6 +3,7 @@ mod deferral;
 mod doubt;
 mod durable;
 mod expiry;
+mod floor;
 mod flow;
 mod harness;
 mod invalid_messages;
@@ -478,15 +479,15 @@ fn one_wrong_clock_does_not_change_the_cluster_time() {
 
 #[test]
 fn commands_of_a_newer_level_are_rejected_until_the_upgrade_is_finished() {
-    let mut trio = Trio::bootstrap_at(Level::REPAIRS, 0);
+    let mut trio = Trio::bootstrap_at(Level::FLOOR, 0);
     let leader = trio.run_until("a leader of group 0", |trio| trio.leader(GroupId::CLUSTER));
     let mut submit = |command| trio.request(leader, |reply| Event::Cluster { command, reply });
-    let rejected = ClusterRejection::LevelTooLow { needed: Level::SCRUBS };
-    let scrub = || ClusterCommand::Scrub { at_ms: 0 };
-    assert_eq!(submit(scrub()), Reply::Cluster(ClusterOutcome::Rejected(rejected)));
+    let rejected = ClusterRejection::LevelTooLow { needed: Level::PORTABLE_ACCESS };
+    let newer = || ClusterCommand::ChangeAccess(Vec::new());
+    assert_eq!(submit(newer()), Reply::Cluster(ClusterOutcome::Rejected(rejected)));
     let supported_by = (0..3).map(node_id).collect();
     let raise = ClusterCommand::RaiseLevel { to: Level::NEWEST, supported_by };
-    for command in [raise, scrub()] {
+    for command in [raise, newer()] {
         assert_eq!(submit(command), Reply::Cluster(ClusterOutcome::Done));
     }
 }

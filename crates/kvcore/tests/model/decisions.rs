@@ -55,7 +55,7 @@ impl MoveModel {
                     moves.push((id, mv.stage.step(), advance));
                 }
             }
-            moves.extend(stuck_moves(cluster, plan, &stuck, reports));
+            moves.extend(stuck_moves(plan, &stuck, reports));
             let is_ready = may_publish(plan).is_ok() && !has_only_evicted_nodes(cluster, plan);
             let is_unchecked = self.lacks(Rule::TransfersComeFirst);
             if is_ready && (is_unchecked || are_replicas_caught_up(cluster, plan, &down, reports)) {

@@ -39,7 +39,7 @@ use super::write::event_retention::EventRetention;
 use super::write::expiry::ExpiryTracker;
 use super::write::proposals::{GroupCommand, Waiter};
 use super::write::propose::Proposer;
-use crate::cluster::{ClusterOutcome, ClusterRejection};
+use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection};
 use crate::configuration::{Configuration, Member};
 use crate::event::Reply;
 use crate::ids::{LogIndex, ReplicaId, Revision, SyncId};
@@ -211,17 +211,28 @@ impl<R> Replica<R> {
         turn: &mut Turn<'_, R>,
     ) {
         if let GroupCommand::Cluster(command) = &work
-            && command.since()
-                > self.machine.cluster_state().map_or(Level::INITIAL, |state| state.level)
             && self.raft.is_leader()
             && self.raft.may_serve(turn)
+            && let Some(rejection) = self.reject_by_level(command, turn)
         {
-            // Followers may run an older binary that cannot decode the command.
-            let rejection = ClusterRejection::LevelTooLow { needed: command.since() };
-            Waiter::reply_all([waiter], &Reply::Cluster(ClusterOutcome::Rejected(rejection)), turn);
+            Waiter::reply_all([waiter], &rejection, turn);
             return;
         }
         self.proposer.submit(&self.raft, work, waiter, turn);
+    }
+
+    /// Rejects a command of group 0 that the replicated level does not allow yet.
+    fn reject_by_level(&self, command: &ClusterCommand, turn: &Turn<'_, R>) -> Option<Reply> {
+        let level = self.machine.cluster_state()?.level;
+        if level < Level::FLOOR && !matches!(command, ClusterCommand::RaiseLevel { .. }) {
+            // The command was computed for the rules of the floor. Its sender retries.
+            return Some(turn.not_leader(None));
+        }
+
+        // Followers may run the last release, which cannot decode the command.
+        let needed = command.since();
+        let rejection = ClusterRejection::LevelTooLow { needed };
+        (needed > level.or_floor()).then_some(Reply::Cluster(ClusterOutcome::Rejected(rejection)))
     }
 
     /// Stops the replica's work: responds to all waiting clients, drops its snapshots and its

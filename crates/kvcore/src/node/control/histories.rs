@@ -206,7 +206,7 @@ impl<R> Control<R> {
 
         // Nodes adopt only a higher revision, so matching the revision of a lost view is not
         // enough.
-        let marks = |it: &ClusterState| (it.overtaken_at, it.directory_revision);
+        let marks = |it: &ClusterState| (it.overtaken_at, it.directory_revision, it.level);
         let is_tied = self
             .host
             .view

@@ -20,6 +20,7 @@ use self::view_record::ViewRecord;
 use super::host::Host;
 use crate::clocks::ClusterClock;
 use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, SurvivingReplica, ViewChange};
+use crate::decisions::floor;
 use crate::event::Effect;
 use crate::group::{GroupCommand, Replica, Turn};
 use crate::health::{LinkMonitor, Monitor};
@@ -134,8 +135,22 @@ impl<R> Control<R> {
 
     /// Runs the periodic work that uses the shard's latest reports.
     pub fn end_tick(&mut self, turn: &mut Turn<'_, R>) {
+        self.raise_to_floor(turn);
         self.advance_plans(turn);
         self.overtake_lost_views(turn);
+    }
+
+    /// Raises the replicated level to the floor, if this node leads group 0 and has applied its log.
+    fn raise_to_floor(&mut self, turn: &mut Turn<'_, R>) {
+        let Some(replica) = self.group0() else { return };
+        let log = replica.raft.log();
+        if !replica.raft.is_established_leader() || log.progress.applied.index != log.last() {
+            return;
+        }
+
+        if let Some(raise) = replica.machine.cluster_state().and_then(|state| floor::raise(state)) {
+            self.propose(raise, turn);
+        }
     }
 
     /// Proposes the next steps of the plans, if this node leads group 0.

@@ -143,7 +143,7 @@ impl<R> Evaluation<'_, R> {
             moves.extend(self.admissions(state, plan));
             moves.extend(self.advances(state, plan, &unavailable, at_ms, turn));
             let reports = |partition| self.fresh_report(partition, turn);
-            moves.extend(stuck_moves(state, plan, &stuck, reports));
+            moves.extend(stuck_moves(plan, &stuck, reports));
             if self.is_publishable(state, plan, &unavailable.down, turn) {
                 let base_epoch = plan.base_epoch;
                 let full = unavailable.full.clone();

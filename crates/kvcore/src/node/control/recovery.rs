@@ -11,7 +11,6 @@ use crate::configuration::Configuration;
 use crate::event::Reply;
 use crate::group::{BOOTSTRAP_POSITION, Replica, ReplicaInit, Turn};
 use crate::ids::{GroupId, LogIndex, LogPosition, Term};
-use crate::level::Level;
 use crate::rejection::Rejection;
 use crate::storage::WriteOp;
 use crate::time::Time;
@@ -34,7 +33,7 @@ impl<R> Control<R> {
 
         let known = replica.and_then(|it| it.machine.cluster_state_at_log_end(&it.raft));
         let newest = self.host.view.clone().into_iter().chain(known).max_by_key(|it| it.revision);
-        let Some(state) = newest.filter(|it| !has_leader && it.level >= Level::REPAIRS) else {
+        let Some(state) = newest.filter(|_| !has_leader) else {
             turn.reply(reply, Reply::Rejected(Rejection::NotNow));
             return;
         };

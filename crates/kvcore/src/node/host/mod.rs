@@ -241,7 +241,7 @@ impl<R> Host<R> {
 
     /// Returns the current feature level.
     pub fn level(&self) -> Level {
-        self.view.as_ref().map_or(Level::INITIAL, |view| view.level)
+        self.view.as_ref().map_or(Level::FLOOR, |view| view.level.or_floor())
     }
 
     /// Returns the revision of the current view, or 0 if there is no view.

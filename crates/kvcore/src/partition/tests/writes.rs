@@ -231,7 +231,7 @@ fn a_batch_deletes_the_keys_that_are_present_and_reports_which() {
     let deletes =
         ["absent", "live", "expired", "live"].map(|it| write(it, Action::DeleteIfPresent));
     let batch = Command::Batch(deletes.into());
-    assert_eq!(batch.since(), crate::Level::FAILURE_ISOLATION);
+    assert_eq!(batch.since(), crate::Level::MULTI_KEY_COMMANDS);
     assert_eq!(batch.space_need(), Some(crate::partition::SpaceNeed::ToFreeSpace));
     let mut results = vec![WriteResult::Checked; 4];
     results[1] = WriteResult::Deleted(Version(3));

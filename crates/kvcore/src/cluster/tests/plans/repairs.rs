@@ -51,7 +51,7 @@ fn overdue_nodes_are_evicted_one_at_a_time_and_never_a_whole_zone() {
         "the repair is stalled on the second node"
     );
     let second = log.automatic(&[Change::Remove(id(4)), Change::Remove(id(5))]);
-    log.state.level = Level::FENCING;
+    log.state.level = Level::RECOVERY_HISTORY;
     let rejected = log.apply(second.clone());
     assert_matches!(rejected, ClusterOutcome::Rejected(ClusterRejection::PlanInProgress { .. }));
     log.state.level = Level::STALLED_PLAN_DETECTION;
@@ -149,14 +149,14 @@ fn a_node_with_a_full_disk_is_the_last_choice_for_a_voter_in_its_zone() {
         let votes = |log: &Log| log.state.group0.iter().any(|member| member.node == id(chosen));
 
         let mut log = Log::new(9);
-        log.state.level = Level::VOTERS_WITH_SPACE;
+        log.state.level = Level::FLOOR;
         log.set_health(2, Health::Down);
         let choose = ClusterCommand::ChooseGroup0 { without: [id(2)].into(), full: full.clone() };
         assert_eq!(log.submit(choose), done());
         assert!(votes(&log), "after a failure, with {full:?}");
 
         let mut log = Log::new(9);
-        log.state.level = Level::VOTERS_WITH_SPACE;
+        log.state.level = Level::FLOOR;
         let plan = log.plan(&[Change::Drain(id(2))]);
         log.verify(plan);
         let base_epoch = log.state.epoch();
