@@ -30,7 +30,7 @@ Exit codes: 0 clean shutdown, or the node has left its cluster; 1 runtime failur
 4 non-loopback address without --credentials or --insecure; 5 invalid credentials;
 10 cannot listen on the client address; 11 cannot listen on the peer address;
 12 data directory in use; 13 not a ringkv data directory;
-14 data directory has a newer feature level or a different key hash;
+14 feature level is too new or too old, or the key hash differs;
 15 data directory corrupt or outdated; 16 cannot read or write the data directory;
 17 cannot start a thread; 18 shutdown timed out; 19 backup: partitions are missing;
 20 backup: different histories; 21 node is fenced;

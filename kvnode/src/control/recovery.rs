@@ -9,8 +9,9 @@ use futures_util::future::join;
 use kvadmin::commands::CommandRejection;
 use kvadmin::status::plans::{name_of, plain_name};
 use kvadmin::view::View;
-use kvcore::Level;
-use kvcore::cluster::{ClusterRejection, Continuation, RecoveryId, RecoveryProposal};
+use kvcore::cluster::{
+    ClusterCommand, ClusterRejection, Continuation, RecoveryId, RecoveryProposal,
+};
 use kvcore::decisions::recovery::{Findings, findings, witness};
 use kvcore::health::Stall;
 use placement::{NodeId, NodeName, PartitionId};
@@ -108,10 +109,6 @@ pub async fn recover(
         return Err(CommandRejection::Malformed { reason }.into());
     }
 
-    if !restart_empty.is_empty() && view.state.level < Level::RECOVERY_HISTORY {
-        return Err(ClusterRejection::LevelTooLow { needed: Level::RECOVERY_HISTORY }.into());
-    }
-
     if let Some(node) = found.group0 {
         let before = view.state.revision;
         service.recover_group0(node, found.lost_nodes.clone(), deadline).await?;
@@ -130,7 +127,7 @@ pub async fn recover(
                 .filter(|(it, from)| is_reviewed(*it) && *from != Continuation::Empty)
                 .collect()
         };
-        continue_from(service, (&found, view.state.level), survivors, deadline).await?;
+        continue_from(service, &found, survivors, deadline).await?;
     }
 
     if !restart_empty.is_empty() {
@@ -138,7 +135,7 @@ pub async fn recover(
             let lost = restart_empty.iter().filter(|it| now.partitions.get(it) == Some(&None));
             lost.map(|partition| (*partition, Continuation::Empty)).collect()
         };
-        continue_from(service, (&found, view.state.level), empty, deadline).await?;
+        continue_from(service, &found, empty, deadline).await?;
     }
 
     Ok((view, found))
@@ -148,7 +145,7 @@ pub async fn recover(
 /// meantime, so each attempt collects fresh reports.
 async fn continue_from(
     service: &dyn AdminService,
-    (reviewed, level): (&Findings, Level),
+    reviewed: &Findings,
     partitions: impl Fn(&Findings) -> Vec<(PartitionId, Continuation)>,
     deadline: Instant,
 ) -> Result<(), CommandError> {
@@ -165,7 +162,8 @@ async fn continue_from(
             at_ms: 0,
         };
 
-        let rejection = match submit(service, recovery.into_command(level), deadline).await {
+        let command = ClusterCommand::RecoverPartitions(recovery);
+        let rejection = match submit(service, command, deadline).await {
             // Group 0's leader has not detected yet which nodes are up and which are down.
             Err(CommandError::Rejected(CommandRejection::Cluster(
                 rejection @ (ClusterRejection::NotDown { .. }

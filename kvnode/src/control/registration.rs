@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use kvadmin::view::View;
 use kvapi::alarms::AlarmKind;
+use kvcore::Rejection;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection};
-use kvcore::{Level, Rejection};
 use placement::Epoch;
 use retry::Backoff;
 use tokio::sync::watch;
@@ -64,16 +64,9 @@ fn explain_rejection(local: &LocalNode, rejection: &ClusterRejection) -> String 
     match (rejection, known.map(|known| &known.registration)) {
         (ClusterRejection::ZoneInUse { zone, .. }, _) => {
             let here = &local.registration().zone;
-            let can_move = local
-                .view()
-                .with(|view| view.is_some_and(|view| view.state.level >= Level::REZONING));
-            let how = match can_move {
-                true => format!("run `kvctl rezone {name} {here} --now`"),
-                false => "finish the upgrade first".to_owned(),
-            };
             format!(
                 "this node is in zone {zone} in the ring, but was started in zone {here}. If it has \
-                 moved, {how}; otherwise restart it with `--zone {zone}`"
+                 moved, run `kvctl rezone {name} {here} --now`; otherwise restart it with `--zone {zone}`"
             )
         }
         (ClusterRejection::NameTaken { .. }, Some(known)) => format!(

@@ -74,6 +74,9 @@ impl Seeds {
                 Ok((_, PeerResponse::Identity(identity))) => {
                     Some(SeedInCluster { address: address.clone(), cluster: identity.cluster? })
                 }
+                Err(AddressCallError::Connect(ConnectError::BelowFloor(node))) => {
+                    Some(SeedInCluster { address: node.address, cluster: node.cluster? })
+                }
                 Ok(_) | Err(_) => None,
             }
         });
@@ -97,6 +100,9 @@ impl Seeds {
             }
             AddressCallError::Connect(ConnectError::Untrusted { .. }) => {
                 " (check the credentials, and that this is the peer port)"
+            }
+            AddressCallError::Connect(ConnectError::BelowFloor(_)) => {
+                " (finish that cluster's upgrade with 0.6.0 before this node can join)"
             }
             _ => "",
         };

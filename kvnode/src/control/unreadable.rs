@@ -7,7 +7,7 @@ use kvadmin::commands::CommandRejection;
 use kvadmin::status::plans::name_of;
 use kvadmin::status::words::all_of;
 use kvapi::scrub::{UnreadableData, UnreadablePartition};
-use kvcore::cluster::{RecoveryId, RecoveryProposal};
+use kvcore::cluster::{ClusterCommand, RecoveryId, RecoveryProposal};
 use kvcore::decisions::unreadable::{AbsentHolders, absent_holders, stuck_partitions};
 use kvcore::rebuild::Discard;
 use kvcore::report::RaftReport;
@@ -70,7 +70,7 @@ pub async fn discard(
             non_voting: BTreeSet::new(),
             at_ms: 0,
         };
-        submit(service, eviction.into_command(view.state.level), deadline).await?;
+        submit(service, ClusterCommand::RecoverPartitions(eviction), deadline).await?;
     }
 
     let discard = Discard { partition, evicted: lost.into_iter().collect() };

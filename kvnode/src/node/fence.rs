@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use kvapi::alarms::AlarmKind;
-use kvcore::Level;
 use kvcore::cluster::{ClusterState, Registration};
 use kvcore::identity::Fence;
 use storage::{DataDirectory, OpenError, SidecarFile};
@@ -52,10 +51,9 @@ pub(super) async fn announce_start(
     alarms: &Alarms,
 ) {
     let Some(view) = view else { return };
-    if view.level >= Level::FENCING {
-        // Each connection tries again, and reports the error.
-        let _ = admissions.make_durable().await;
-    }
+    // Each connection tries again, and reports the error.
+    let _ = admissions.make_durable().await;
+
     let before = view.nodes.get(&registration.id).map(|node| &node.registration.name);
     if let Some(before) = before.filter(|before| **before != registration.name) {
         let name = &registration.name;

@@ -9,6 +9,7 @@ mod diagnostics;
 mod fence;
 mod housekeeping;
 mod journal_sync;
+mod legacy;
 mod peer_requests;
 mod peer_service;
 mod quotas;
@@ -144,6 +145,7 @@ impl Node {
         let bound_address = socket.local_addr().map_err(listen_failed)?;
 
         fence::check(&config.data_dir)?;
+        Box::pin(legacy::check_members(&config)).await?;
         let (database, boot, identity) = start::open_store(&config).await?;
         let has_volatile_storage = machine::is_in_memory(&config.data_dir);
         if has_volatile_storage {

@@ -27,7 +27,7 @@ use crate::runtime::clock;
 use crate::transport::Peers;
 use crate::view::ViewHandle;
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
 
 /// A disk that has needed this many new stores within the period gets no further one.
@@ -164,7 +164,7 @@ async fn confirm(config: &NodeConfig) -> Result<NodeId, NotReplaced> {
 }
 
 /// Returns a transport with an identity that no node knows.
-fn stranger(config: &NodeConfig) -> Peers {
+pub(super) fn stranger(config: &NodeConfig) -> Peers {
     let listen_address = || config.peer_listen.to_string();
     let registration = Registration {
         id: NodeId::from_u128(rand::random()),
@@ -197,7 +197,7 @@ async fn confirmed_state(peers: &Peers, seeds: &[String]) -> Option<ClusterState
     is_confirmed.then_some(state)
 }
 
-fn addresses(state: &ClusterState) -> Vec<String> {
+pub(super) fn addresses(state: &ClusterState) -> Vec<String> {
     state.nodes.values().map(|record| record.registration.peer_address.clone()).collect()
 }
 

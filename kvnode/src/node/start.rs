@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
+use kvcore::decisions::floor::OldMember;
 use kvcore::storage::Boot;
 use kvcore::{Faults, Settings, Shards};
 use placement::{NodeName, Weight, Zone};
@@ -102,6 +103,9 @@ pub enum StartError {
     Storage(#[from] OpenError),
     #[error("{}", .0.explain(.1))]
     Fenced(Box<crate::identity::admission::Fenced>, PathBuf),
+    /// The data directory is below the floor, and so is a running member.
+    #[error(transparent)]
+    OldMember(#[from] OldMember),
     #[error("interrupted while opening the store")]
     Interrupted(#[from] tokio::task::JoinError),
     #[error("cannot start a thread")]

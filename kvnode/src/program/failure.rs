@@ -47,6 +47,7 @@ impl Failure {
             Self::Start(error) => match error {
                 StartError::Listen { .. } => 11,
                 StartError::Storage(error) => exit_code_of(error),
+                StartError::OldMember(_) => 14,
                 StartError::Fenced(fenced, _) => exit_code_of_fence(&fenced.fence, 15),
                 StartError::Interrupted(_) | StartError::Thread(_) => 17,
             },

@@ -85,8 +85,7 @@ pub enum PeerRequest {
     FetchBootstrap,
     /// Return the receiver's report on its disk and replicas.
     Report,
-    /// Return the newest feature level that the receiver supports. A node that rejects this request
-    /// as malformed supports only level 1.
+    /// Return the newest feature level that the receiver supports.
     SupportedLevel,
     /// Recover group 0, which has lost its majority, from the receiver's replica alone.
     RecoverGroup0 {
@@ -417,13 +416,12 @@ impl PeerResponse {
     }
 
     /// Returns the newest feature level that both nodes support, given the response to
-    /// [`PeerRequest::SupportedLevel`]. A binary that does not know that request supports only
-    /// level 1.
+    /// [`PeerRequest::SupportedLevel`].
     #[must_use]
     pub fn supported_level(&self) -> Level {
         match self {
             Self::SupportedLevel(newest) => Level::try_from(*newest).unwrap_or(Level::NEWEST),
-            _ => Level::INITIAL,
+            _ => Level::FLOOR,
         }
     }
 

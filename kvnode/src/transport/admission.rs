@@ -1,4 +1,4 @@
-//! The admission exchange, which follows the handshake from feature level 8. Each end decides
+//! The admission exchange, which follows the handshake. Each end decides
 //! whether the other is the node that it claims to be.
 //!
 //! Each end sends three frames, each without waiting for the other end's matching frame:
@@ -10,7 +10,6 @@
 use std::os::fd::RawFd;
 use std::time::Duration;
 
-use kvcore::Level;
 use kvcore::identity::{HandshakeOutcome, HandshakeSide, Introduction, Verdict, classify_peer};
 use placement::{NodeId, NodeName};
 use serde::Serialize;
@@ -35,8 +34,6 @@ pub(super) struct FramedConnection {
     pub descriptor: RawFd,
     pub node: NodeId,
     pub name: NodeName,
-    /// The higher of the two feature levels in the handshake.
-    pub level: Level,
     pub reader: FrameReader<ReadHalf>,
     pub writer: WriteHalf,
 }
@@ -59,11 +56,6 @@ pub enum AdmissionError {
 }
 
 impl FramedConnection {
-    /// Returns whether the admission exchange follows the handshake.
-    pub fn has_admission(&self) -> bool {
-        self.level >= Level::FENCING
-    }
-
     /// Runs the admission exchange, which decides whether the connection may be used.
     pub async fn admit(
         &mut self,
@@ -72,9 +64,6 @@ impl FramedConnection {
     ) -> Result<AdmissionPermit, AdmissionError> {
         let admissions = local.admissions();
         let view = local.view();
-        if !self.has_admission() {
-            return Ok(admissions.permit(self.node));
-        }
 
         admissions.make_durable().await.map_err(AdmissionError::NotDurable)?;
         let (own, admitted) = admissions.introduction(local.id(), view, self.node);

@@ -113,7 +113,8 @@ impl Sender {
     /// Returns the fields for a frame that `node` sends now.
     #[must_use]
     pub fn of(node: &LocalNode) -> Self {
-        let level = node.view().with(|view| view.map_or(Level::INITIAL, |view| view.state.level));
+        let level =
+            node.view().with(|view| view.map_or(Level::FLOOR, |view| view.state.level.or_floor()));
         Self { cluster: node.cluster(), node: node.id(), epoch: node.view().epoch(), level }
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use kvadmin::view::View;
 use kvapi::stream::Stream;
 use kvcore::cluster::Health;
+use kvcore::decisions::floor::{self, RunningNode};
 use kvcore::report::{OTHER_NODE, RELEASE_TOO_OLD};
 use kvcore::{ClusterId, Level, codec};
 use placement::{NodeId, NodeName};
@@ -41,7 +42,7 @@ pub enum Channel {
     Messages,
     /// The dialing node's requests, and their responses.
     Requests,
-    /// A tunnel that the accepting node relays to the given node. Since feature level 9.
+    /// A tunnel that the accepting node relays to the given node.
     Relay(NodeId),
 }
 
@@ -102,6 +103,9 @@ pub enum HelloRejection {
         /// The node that is registered there.
         known: NodeId,
     },
+    /// The dialing node is a member below the floor. Its release cannot decode this reason.
+    #[error("the dialing node {RELEASE_TOO_OLD}, or is below feature level {}", Level::FLOOR)]
+    BelowFloor,
 }
 
 /// The reason why a connection attempt failed. At most the handshake was sent.
@@ -130,6 +134,14 @@ pub enum ConnectError {
     /// The node at the address does not support the cluster's feature level.
     #[error("the node at {address} {RELEASE_TOO_OLD} for feature level {level}")]
     ReleaseTooOld { address: String, level: Level },
+    /// The node at the address is a member of a cluster, and below the floor.
+    #[error(
+        "the node at {} {RELEASE_TOO_OLD}: it is at feature level {}, and this release needs level {}",
+        .0.address,
+        .0.level,
+        Level::FLOOR
+    )]
+    BelowFloor(RunningNode),
     /// The admission exchange failed.
     #[error("{address} is not admitted: {source}")]
     NotAdmitted { address: String, source: AdmissionError },
@@ -145,7 +157,7 @@ impl ConnectError {
             Self::Unreachable { .. } => "unreachable",
             Self::TimedOut { .. } => "silent",
             Self::Untrusted { .. } => "untrusted",
-            Self::Protocol { .. } | Self::ReleaseTooOld { .. } => "protocol",
+            Self::Protocol { .. } | Self::ReleaseTooOld { .. } | Self::BelowFloor(_) => "protocol",
             Self::Rejected { .. } => "refused",
             Self::OtherNode { .. } => "other_node",
             Self::OtherCluster { .. } => "other_cluster",
@@ -181,18 +193,27 @@ pub(super) async fn dial(
         error,
         ConnectError::Protocol { source: FrameError::Truncated | FrameError::Io(_), .. }
     );
-    if was_closed && level > Level::INITIAL {
-        let found = Box::pin(probe_level(local, address)).await;
-        if found.is_some_and(|found| found < level) {
+    if was_closed && let Some(found) = Box::pin(probe(local, address)).await {
+        check_floor(address, &found)?;
+        if found.level < level {
             return Err(ConnectError::ReleaseTooOld { address: address.to_owned(), level });
         }
     }
     Err(error)
 }
 
-/// Sends a handshake that every release accepts, and returns the feature level of the response. A release
+fn check_floor(address: &str, sender: &Sender) -> Result<(), ConnectError> {
+    let Sender { cluster, level, .. } = *sender;
+    if floor::is_below_floor(cluster, level) {
+        let address = address.to_owned();
+        return Err(ConnectError::BelowFloor(RunningNode { address, cluster, level }));
+    }
+    Ok(())
+}
+
+/// Sends a handshake that every release accepts, and returns the header of the response. A release
 /// silently closes a connection whose level it does not support.
-async fn probe_level(local: &LocalNode, address: &str) -> Option<Level> {
+async fn probe(local: &LocalNode, address: &str) -> Option<Sender> {
     let (stream, _) = open(local, address, || connect(address)).await.ok()?;
     let (read_half, mut writer) = split(stream);
     let sender = Sender { level: Level::INITIAL, ..Sender::of(local) };
@@ -204,7 +225,7 @@ async fn probe_level(local: &LocalNode, address: &str) -> Option<Level> {
         FrameReader::new(read_half).next().await.ok()?
     };
     let response = timeout(local.view().scaled(HANDSHAKE_TIMEOUT), exchange).await.ok()??;
-    Some(response.sender.level)
+    Some(response.sender)
 }
 
 /// Runs the admission exchange on a connection that this node has dialed.
@@ -248,8 +269,7 @@ pub(super) async fn handshake_over<F: Future<Output = Result<TcpStream, ConnectE
     let mut reader = FrameReader::new(read_half);
 
     let hello = Hello::of(local, expected, channel);
-    let sender = Sender::of(local);
-    let handshake_frame = handshake_frame_from(&sender, FrameKind::Hello, &hello);
+    let handshake_frame = handshake_frame(local, FrameKind::Hello, &hello);
     let exchange = async {
         writer.write_all(&handshake_frame).await?;
         writer.flush().await?;
@@ -267,6 +287,7 @@ pub(super) async fn handshake_over<F: Future<Output = Result<TcpStream, ConnectE
     {
         return Err(ConnectError::OtherNode { address: address.to_owned(), expected, found });
     }
+    check_floor(address, &frame.sender)?;
     let name = match response {
         HelloResponse::Accepted { name } => name,
         HelloResponse::Rejected(rejection) => {
@@ -283,14 +304,7 @@ pub(super) async fn handshake_over<F: Future<Output = Result<TcpStream, ConnectE
             peer_cluster,
         });
     }
-    Ok(FramedConnection {
-        descriptor,
-        node: found,
-        name,
-        level: sender.level.max(frame.sender.level),
-        reader,
-        writer,
-    })
+    Ok(FramedConnection { descriptor, node: found, name, reader, writer })
 }
 
 /// Connects to an address. If this node has credentials, sets up TLS and also returns the name in
@@ -374,6 +388,9 @@ pub(super) fn check_hello(
         (None, _) | (_, None) if hello.channel == Channel::Requests => {}
         (None, _) | (_, None) => return Err(HelloRejection::NoCluster),
     }
+    if floor::is_below_floor(frame.sender.cluster, frame.sender.level) {
+        return Err(HelloRejection::BelowFloor);
+    }
     if hello.channel == Channel::Requests {
         return Ok(());
     }
@@ -407,12 +424,8 @@ pub(super) fn handshake_frame<T: Serialize>(
     handshake_frame_from(&Sender::of(local), kind, body)
 }
 
-/// Like `handshake_frame`, for a caller that needs the feature level that was sent.
-pub(super) fn handshake_frame_from<T: Serialize>(
-    sender: &Sender,
-    kind: FrameKind,
-    body: &T,
-) -> Vec<u8> {
+/// Like `handshake_frame`, with another header.
+fn handshake_frame_from<T: Serialize>(sender: &Sender, kind: FrameKind, body: &T) -> Vec<u8> {
     let mut bytes = Vec::new();
     append_frame(&mut bytes, kind, sender, |buffer| {
         buffer.extend_from_slice(&codec::encode(body));

@@ -25,11 +25,11 @@ use tokio::time::timeout;
 
 use super::admission::{AdmissionError, FramedConnection};
 use super::body::{BodyError, parse_messages, parse_requests};
-use super::frame::{Frame, FrameError, FrameKind, FrameReader, Sender};
+use super::frame::{Frame, FrameError, FrameKind, FrameReader};
 use super::halves::{ReadHalf, WriteHalf, descriptor_of, move_to_current_runtime, split};
 use super::hello::{
     Channel, HANDSHAKE_TIMEOUT, Hello, HelloRejection, HelloResponse, check_hello, check_name,
-    handshake_frame_from, parse_handshake,
+    handshake_frame, parse_handshake,
 };
 use super::relay::Relays;
 use super::responses::{Responder, ResponseQueue, write_responses};
@@ -289,16 +289,14 @@ impl Connection {
             Ok(()) => HelloResponse::Accepted { name: self.local.registration().name.clone() },
             Err(rejection) => HelloResponse::Rejected(rejection.clone()),
         };
-        let sender = Sender::of(&self.local);
-        let response = handshake_frame_from(&sender, FrameKind::HelloResponse, &response);
+        let response = handshake_frame(&self.local, FrameKind::HelloResponse, &response);
         writer.write_all(&response).await.map_err(FrameError::Io)?;
         writer.flush().await.map_err(FrameError::Io)?;
         verdict.map_err(Closed::Rejected)?;
 
         let Hello { name, peer_address, .. } = hello;
-        let level = sender.level.max(first.sender.level);
         let mut framed =
-            FramedConnection { descriptor, node: first.sender.node, name, level, reader, writer };
+            FramedConnection { descriptor, node: first.sender.node, name, reader, writer };
         let mut permit = framed.admit(&self.local, false).await?;
         if let Channel::Relay(target) = hello.channel {
             // A separate task, so that the tunnel uses none of the peer's slots. It ends with the

@@ -5,7 +5,7 @@
 //!
 //! - Nothing passes until both ends have identified themselves in a handshake and accepted each
 //!   other. With credentials, both ends are also authenticated.
-//! - From feature level 8, connections to two incarnations of a node are never open at the same
+//! - Connections to two incarnations of a node are never open at the same
 //!   time.
 //! - A relayed connection is authenticated and admitted end to end, like a direct connection.
 //! - Queued messages and responses for all peers share one memory pool. When a peer has used its

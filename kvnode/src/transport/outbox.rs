@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-use kvcore::Level;
 use kvcore::health::Segments;
 use kvcore::message::{LARGE_APPEND_BYTES, PeerMessage, entries_memory};
 use metrics::Counter;
@@ -18,7 +17,7 @@ use tokio::sync::mpsc;
 use super::admission::FramedConnection;
 use super::backlog::Backlog;
 use super::body::message_size;
-use super::frame::{FrameError, Sender};
+use super::frame::FrameError;
 use super::hello::{AdmittedConnection, Channel};
 use super::link::Link;
 use super::loss::LossMeter;
@@ -190,7 +189,6 @@ impl OutboxTask {
     ) -> Result<Option<AdmittedConnection>, FrameError> {
         let AdmittedConnection { framed, mut permit, relay } = connection;
         let mut superseded = Box::pin(link.superseded(relay, Channel::Messages));
-        let has_admission = framed.has_admission();
         let FramedConnection { mut reader, writer, descriptor, .. } = framed;
         let mut loss = relay.is_none().then(|| LossMeter::new(descriptor));
         let mut writer = MessageWriter::new(writer, link.local().clone(), self.metrics.clone());
@@ -219,10 +217,6 @@ impl OutboxTask {
             if let Some(sample) = loss.as_mut().and_then(LossMeter::sample) {
                 let mut segments = self.segments.lock();
                 *segments = segments.plus(sample);
-            }
-            if !has_admission && Sender::of(link.local()).level >= Level::FENCING {
-                // The upgrade is finished: the next connection records both incarnations.
-                return Ok(None);
             }
         }
     }

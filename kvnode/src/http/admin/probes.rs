@@ -67,7 +67,7 @@ pub struct VersionAnswer {
 #[utoipa::path(get, path = "/version", responses((status = 200, description = "The version", body = VersionAnswer)))]
 pub async fn version(State(app): State<Arc<App>>, _: Params<NoParams>) -> Json<VersionAnswer> {
     let node = app.admin().node_name().to_string();
-    let feature_levels = (Level::INITIAL.get()..=Level::NEWEST.get()).collect();
+    let feature_levels = (Level::FLOOR.get()..=Level::NEWEST.get()).collect();
     let program = "kvnode";
     let version = env!("CARGO_PKG_VERSION");
     Json(VersionAnswer { program, version, node, feature_levels })

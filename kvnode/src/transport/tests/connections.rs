@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use kvcore::cluster::Health;
 use kvcore::message::PeerMessage;
-use kvcore::{ClusterId, Rejection, Revision};
+use kvcore::{ClusterId, Level, Rejection, Revision};
 use test_clock::TestClock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -14,8 +14,10 @@ use super::support::{
 };
 use crate::identity::local::LocalNode;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
-use crate::transport::frame::{FrameKind, Sender, append_frame};
-use crate::transport::hello::{Channel, Hello, handshake_frame};
+use crate::transport::frame::{FrameKind, FrameReader, Sender, append_frame};
+use crate::transport::hello::{
+    Channel, Hello, HelloRejection, HelloResponse, handshake_frame, parse_handshake,
+};
 use crate::transport::link::Link;
 use crate::transport::reachability::Reachability;
 use crate::transport::{AddressCallError, CallError, ConnectError, Listener, NotSent, Peers};
@@ -327,4 +329,50 @@ async fn a_newer_epoch_in_a_frame_is_reported() {
     peers.send(two.id, vec![numbered(0)]);
     wait_for("the message", || recorder.message_count() == 1).await;
     assert_eq!(recorder.epochs.lock().unwrap()[..], [state.epoch()]);
+}
+
+/// Encodes a handshake frame of a member at level 1.
+fn old_frame(local: &LocalNode, kind: FrameKind, body: &impl serde::Serialize) -> Vec<u8> {
+    let sender = Sender { level: Level::INITIAL, ..Sender::of(local) };
+    let body = kvcore::codec::encode(body);
+    let mut bytes = Vec::new();
+    append_frame(&mut bytes, kind, &sender, |buffer| buffer.extend_from_slice(&body)).unwrap();
+    bytes
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_below_the_floor_is_rejected_when_it_dials() {
+    let pair = pair(Behavior::Silent).await;
+    let own = pair.dialling.registration();
+    let hello = Hello {
+        channel: Channel::Messages,
+        name: own.name.clone(),
+        peer_address: own.peer_address.clone(),
+        expected: None,
+    };
+
+    let mut stream = TcpStream::connect(&pair.address).await.unwrap();
+    stream.write_all(&old_frame(&pair.dialling, FrameKind::Hello, &hello)).await.unwrap();
+    let frame = FrameReader::new(stream).next().await.unwrap().unwrap();
+
+    let response: HelloResponse = parse_handshake(&frame, FrameKind::HelloResponse).unwrap();
+    assert_eq!(response, HelloResponse::Rejected(HelloRejection::BelowFloor));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_node_does_not_talk_to_a_member_below_the_floor() {
+    let (socket, address) = socket().await;
+    let own = registration(2, &address);
+    let accepted = HelloResponse::Accepted { name: own.name.clone() };
+    let old = member(own.clone(), &state(CLUSTER, vec![own]));
+    let respond = async {
+        let (mut stream, _) = socket.accept().await.unwrap();
+        stream.write_all(&old_frame(&old, FrameKind::HelloResponse, &accepted)).await.unwrap();
+        stream
+    };
+
+    let peers = Peers::new(LocalNode::new(registration(1, "127.0.0.1:1"), None, ViewHandle::new()));
+    let (response, _stream) =
+        tokio::join!(peers.call_address(&address, PeerRequest::Identify, soon()), respond);
+    assert_matches!(response, Err(AddressCallError::Connect(ConnectError::BelowFloor(_))));
 }
