@@ -80,6 +80,15 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
 
     restart_with(&mut cluster, 1, &new).await?;
     restart_with(&mut cluster, 2, &new).await?;
+    // All the way back and forward again. After a kill, each version replays the other's log.
+    for binary in [&old, &new] {
+        for node in cluster.running() {
+            cluster.node(node).kill()?;
+            cluster.node(node).set_binary(binary);
+            cluster.restart(node).await?;
+        }
+        large.write(&cluster).await?;
+    }
     wait_check(&cluster, STOP_DEADLINE).await?;
     if old_level < NEWEST {
         wait_hint(&cluster, "all nodes are upgraded: `kvctl upgrade finish`").await?;
@@ -94,8 +103,6 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
     check_applied_once(&cluster, "upgraded").await?;
     kvctl_ok(&cluster, &["scrub"]).await?;
     if cluster.credentials().is_none() {
-        // No node has restarted since, so the connections from before the upgrade must have been
-        // renewed.
         let clone = cluster.add_clone(0, "n1")?;
         cluster.node(clone).start()?;
         check_fenced(cluster.node(clone), EXIT_FENCED, "still running").await?;

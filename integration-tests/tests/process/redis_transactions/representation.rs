@@ -76,7 +76,7 @@ async fn hashes_survive_backup_export_and_mirror() -> anyhow::Result<()> {
     to.finish()
 }
 
-/// The fixture has feature level 5, and Redis databases need level 11.
+/// The fixture is older than Redis databases.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upgraded_cluster_enables_databases_only_if_no_key_is_in_the_way() -> anyhow::Result<()>
 {
@@ -86,18 +86,7 @@ async fn an_upgraded_cluster_enables_databases_only_if_no_key_is_in_the_way() ->
     cluster.wait_ready().await?;
     let gateway = Gateway::add(&mut cluster, &[]).await?;
     let mut redis = gateway.connect().await?;
-    redis
-        .expect(
-            "
-        APPEND redis-db/2/mine 1 -> :1
-        HSET h f 1 -> -ERR not supported: this command needs feature level 11...
-        MULTI -> +OK
-        INCR n -> +QUEUED
-        EXEC -> -ERR not supported: this command needs feature level 11...
-        GET n -> $-1
-    ",
-        )
-        .await?;
+    redis.expect("APPEND redis-db/2/mine 1 -> :1").await?;
     wait_for("the upgrade", READY_DEADLINE, async || {
         kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await.map_err(|it| it.to_string())
     })

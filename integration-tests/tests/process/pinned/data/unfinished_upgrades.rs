@@ -4,11 +4,13 @@
 //! The rules of group 0 depend on the level. A replica that is behind must apply each command at the
 //! level at which the others have applied it, or its state diverges.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use integration_tests::cluster::{Cluster, READY_DEADLINE};
+use integration_tests::cluster::{Cluster, READY_DEADLINE, released_binary};
 use integration_tests::plans::{PLAN_DEADLINE, kvctl_ok, newest_plan, wait_check};
 use integration_tests::wait::wait_for;
 use kvapi::plans::PlanPhase;
@@ -20,12 +22,14 @@ use storage::{Database, StorageSettings};
 
 use super::restrictions::check_listed;
 use super::ring::list_plans;
-use super::{Fixture, Versions, check_keys, check_replays};
+use super::{Fixture, Versions, check_keys, check_replays, start_at};
 use crate::clock::Clock;
-use crate::mistakes::operator::{eventually, expect};
+use crate::mistakes::operator::{eventually, expect, run_on};
 
 /// The feature level of 0.6.0.
 const RAISED_LEVEL: u8 = 18;
+/// Exit code of a node that would be cut off from a member below the floor.
+const EXIT_OLD_MEMBER: i32 = 14;
 /// The node that no fixture stops. It is a voter of group 0.
 const AHEAD: &str = "n3";
 /// The node that the plan of the `raise` fixtures drains.
@@ -61,6 +65,80 @@ mod level_5 {
 
 mod level_17 {
     level_tests!(17);
+}
+
+mod from_268dc24 {
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_rolling_upgrade_is_refused_until_the_last_one_is_finished() -> anyhow::Result<()> {
+        Box::pin(super::check_refused_start()).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_member_that_returns_below_the_floor_is_rejected_and_named() -> anyhow::Result<()> {
+        Box::pin(super::check_old_member()).await
+    }
+}
+
+/// Runs 0.6.0 at level 17, and follows the advice of a node that is upgraded too early.
+async fn check_refused_start() -> anyhow::Result<()> {
+    let old = released_binary("kvnode", "268dc24")?;
+    let fixture = unpack("dead", 17)?;
+    let clock = Clock::build()?;
+    let mut cluster = fixture.install().await?;
+    cluster.nodes().iter().for_each(|node| node.set_binary(&old));
+    start_at(&mut cluster, &clock, fixture.expected.killed_at_ms).await?;
+
+    let first = cluster.node(0);
+    first.terminate(READY_DEADLINE).await?;
+    let before = contents(&first.data_dir)?;
+    first.set_binary(cluster.initial_binary());
+    first.start()?;
+    let ended = first.wait_exit(READY_DEADLINE).await?;
+    ensure!(ended.code() == Some(EXIT_OLD_MEMBER), "it ended with {ended}");
+    ensure!(first.log().contains("finish the upgrade with 0.6.0"), "{}", first.log());
+    ensure!(contents(&first.data_dir)? == before, "the data directory has changed");
+
+    first.set_binary(&old);
+    cluster.restart(0).await?;
+    finish_upgrade(&cluster).await?;
+    for node in cluster.running() {
+        wait_level(&cluster, node, RAISED_LEVEL).await?;
+    }
+
+    for node in cluster.running() {
+        cluster.node(node).terminate(READY_DEADLINE).await?;
+        cluster.node(node).set_binary(cluster.initial_binary());
+        cluster.restart(node).await?;
+    }
+    finish_upgrade(&cluster).await?;
+    check_end(cluster, &fixture).await
+}
+
+async fn check_old_member() -> anyhow::Result<()> {
+    let fixture = unpack("dead", 17)?;
+    let clock = Clock::build()?;
+    let (cluster, dead) = resume_without_dead_member(&fixture, 17, &clock).await?;
+
+    let member = cluster.node(dead);
+    member.set_binary(&released_binary("kvnode", "268dc24")?);
+    member.start()?;
+    let ahead = cluster.node(cluster.index_of(AHEAD)?);
+    let advice = format!("upgrade {} to ringkv", member.name);
+    for command in ["status", "check"] {
+        wait_for("the advice", READY_DEADLINE, async || {
+            let (_, text) =
+                run_on(&[ahead], command).await.map_err(|error| format!("{error:#}"))?;
+            if text.contains(&advice) { Ok(()) } else { Err(text) }
+        })
+        .await?;
+    }
+    member.terminate(READY_DEADLINE).await?;
+    ensure!(storage::is_below_floor(&member.data_dir), "the old member has caught up");
+
+    member.set_binary(cluster.initial_binary());
+    cluster.restart(dead).await?;
+    finish_upgrade(&cluster).await?;
+    check_end(cluster, &fixture).await
 }
 
 async fn check_unapplied_repair(level: u8) -> anyhow::Result<()> {
@@ -146,10 +224,34 @@ async fn resume_without_dead_member(
     }
     cluster.wait_ready().await?;
     eventually(&cluster, "scan", 0, "").await?;
+    wait_level(&cluster, cluster.index_of(AHEAD)?, Level::FLOOR.get()).await?;
 
     check_ring(&cluster, fixture).await?;
     check_contents(&cluster, fixture).await?;
     Ok((cluster, dead))
+}
+
+async fn wait_level(cluster: &Cluster, node: usize, level: u8) -> anyhow::Result<()> {
+    wait_for("the feature level", READY_DEADLINE, async || {
+        let found = cluster.status(node).await.map_err(|error| format!("{error:#}"))?.feature_level;
+        if found == level { Ok(()) } else { Err(format!("level {found}")) }
+    })
+    .await
+}
+
+/// Reads all files under a directory.
+fn contents(directory: &Path) -> anyhow::Result<BTreeMap<PathBuf, Vec<u8>>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            files.extend(contents(&path)?);
+        } else {
+            let bytes = fs::read(&path)?;
+            files.insert(path, bytes);
+        }
+    }
+    Ok(files)
 }
 
 async fn finish_upgrade(cluster: &Cluster) -> anyhow::Result<()> {
