@@ -32,6 +32,7 @@ pub mod group;
 pub mod health;
 pub mod identity;
 pub mod ids;
+mod legacy;
 pub mod level;
 pub mod list;
 pub mod listing;

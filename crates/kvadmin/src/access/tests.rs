@@ -286,8 +286,8 @@ fn the_record_keeps_the_newest_revocations() {
 #[test]
 fn below_level_19_a_revocation_adds_nothing_to_the_state() {
     let mut cluster = Cluster::new();
-    cluster.0.level = Level::STORAGE_QUOTAS;
+    cluster.0.level = Level::FLOOR;
     cluster.submit(ClusterCommand::RevokeAccessToken(OWN));
 
-    assert!(codec::encode(&cluster.0)[0] <= Level::STORAGE_QUOTAS.get());
+    assert!(codec::encode(&cluster.0)[0] <= Level::FLOOR.get());
 }
