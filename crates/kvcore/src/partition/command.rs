@@ -1,95 +1,20 @@
 //! The commands in a partition's log: client writes and internal commands.
 
-use std::collections::BTreeSet;
+mod adjust;
+mod cost;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::clock::{EntryTime, TimeBase};
+pub use self::cost::SpaceNeed;
 use super::closure::Closure;
-use super::record::RecordHead;
+use super::condition::Condition;
 use super::transaction::TransactionCommand;
 use super::verdict::Verdict;
 use super::write::{Action, IdempotencyKey, Lifetime, Write, short_content_type};
-use crate::codec::{self, DecodeError, Since};
+use crate::codec::{self, Since};
 use crate::ids::{LogIndex, Version};
 use crate::level::Level;
-
-/// Size limits for commands. They are checked when a request is parsed, and again when a forwarded
-/// command arrives.
-pub struct Limits;
-
-impl Limits {
-    /// The maximum key length.
-    pub const KEY_BYTES_MAX: usize = 4096;
-    /// The maximum number of writes in a series, or in a batch with an idempotency key. Log entries
-    /// and idempotency records are laid out by it, so it cannot change.
-    pub const BATCH_MAX: usize = 1000;
-    /// The maximum number of distinct keys that a Redis command reads or writes atomically. See
-    /// [`Limits::atomic_keys_max`].
-    pub const ATOMIC_KEYS_MAX: usize = 10_000;
-    /// The maximum total size of the records that an atomic batch reads.
-    pub const BATCH_READ_BYTES_MAX: usize = 16 << 20;
-    /// The maximum total size of the values that an atomic batch appends to or touches.
-    pub const BATCH_REWRITTEN_BYTES_MAX: usize = 16 << 20;
-    /// The maximum content type length.
-    pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
-    /// The upper bound for the configurable value size limit.
-    pub const VALUE_BYTES_CEILING: usize = 16 << 20;
-
-    /// Returns the maximum number of keys in an atomic request that every node of a cluster at
-    /// `level` accepts.
-    #[must_use]
-    pub fn atomic_keys_max(level: Level) -> usize {
-        if level >= Level::LARGE_ATOMIC_REQUESTS { Self::ATOMIC_KEYS_MAX } else { Self::BATCH_MAX }
-    }
-}
-
-/// A write's precondition on its key. It is evaluated when the command is applied.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Condition {
-    /// No precondition.
-    #[default]
-    Always,
-    /// The key is absent (`If-None-Match: *`).
-    Absent,
-    /// The key is present (`If-Match: *`).
-    Present,
-    /// The key is present with this version (`If-Match: "V"`).
-    Version(Version),
-    /// The key is present with this version and this expiry time, in wall time. The version alone
-    /// is not enough, because a touch changes only the expiry time. Since feature level 11.
-    Unchanged(RecordHead),
-}
-
-impl Condition {
-    /// Returns the condition that a key is unchanged since a client read it.
-    #[must_use]
-    pub fn unchanged_since(read: Option<RecordHead>) -> Self {
-        read.map_or(Self::Absent, Self::Unchanged)
-    }
-
-    /// Evaluates the condition. The expiry time in `current` must be in wall time.
-    #[must_use]
-    pub fn holds(self, current: Option<RecordHead>) -> bool {
-        match self {
-            Self::Always => true,
-            Self::Absent => current.is_none(),
-            Self::Present => current.is_some(),
-            Self::Version(version) => current.is_some_and(|head| head.version == version),
-            Self::Unchanged(head) => current == Some(head),
-        }
-    }
-}
-
-/// Why a command needs disk space.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SpaceNeed {
-    /// The command frees space, and needs only a little to do so.
-    ToFreeSpace,
-    /// The command stores values.
-    ForValues,
-}
 
 /// A command in a partition's log. Add new variants only at the end, because the variant index is
 /// stored.
@@ -232,66 +157,6 @@ impl Command {
         stored.map(|key| (key, true)).chain(writes)
     }
 
-    /// Returns the keys to which the command can add data, each with about the most bytes that it adds.
-    pub fn additions(&self) -> impl Iterator<Item = (&Bytes, usize)> {
-        let plain = if let Self::Put { key, .. } = self { Some((key, self.size())) } else { None };
-
-        let restored = if let Self::Restore { records, .. } = self { &records[..] } else { &[] };
-        let restored = restored.iter().map(|record| (&record.key, record.size()));
-
-        let writes = self.writes().iter().filter(|write| write.can_add_data());
-        plain.into_iter().chain(restored).chain(writes.map(|write| (&write.key, write.size())))
-    }
-
-    /// Returns the number of keys or rows that the command lists, and at least one.
-    #[must_use]
-    pub fn operations(&self) -> usize {
-        let expired = if let Self::Expire { due } = self { due.len() } else { 0 };
-        (self.keys().count() + expired).max(1)
-    }
-
-    /// Returns the approximate bytes that applying the command stores. The writes of a prepare are
-    /// stored twice: in the intent, and then in the records.
-    #[must_use]
-    pub fn stored_bytes(&self) -> usize {
-        match self {
-            Self::Transaction(TransactionCommand::Prepare(_)) => 2 * self.size(),
-            _ => self.size(),
-        }
-    }
-
-    /// Returns the approximate encoded size in bytes. Used only for limits.
-    #[must_use]
-    pub fn size(&self) -> usize {
-        const OVERHEAD: usize = 32;
-        match self {
-            Self::Put { key, value, content_type, .. } => {
-                OVERHEAD + key.len() + value.len() + content_type.as_ref().map_or(0, String::len)
-            }
-            Self::Delete { key, .. } => OVERHEAD + key.len(),
-            Self::Write(write) => OVERHEAD + write.size(),
-            Self::Batch(writes) | Self::Series(writes) | Self::Bypass(writes) => {
-                OVERHEAD + writes.iter().map(Write::size).sum::<usize>()
-            }
-            Self::Expire { due } => OVERHEAD + due.iter().map(|row| 8 + row.len()).sum::<usize>(),
-            Self::Transaction(step) => OVERHEAD + step.size(),
-            Self::Restore { records, above: _ } => {
-                OVERHEAD + records.iter().map(RestoredRecord::size).sum::<usize>()
-            }
-            Self::Truncate { .. }
-            | Self::Verify
-            | Self::Scrub
-            | Self::RecordComparison { .. }
-            | Self::Tick
-            | Self::RaiseVersions { .. }
-            | Self::KeepEvents { .. }
-            | Self::StopRecording
-            | Self::TrimEvents
-            | Self::SetClosure(_)
-            | Self::SetReadOnly { .. } => OVERHEAD,
-        }
-    }
-
     /// Returns the command's [`Write`]s. A plain put or delete has none.
     #[must_use]
     pub fn writes(&self) -> &[Write] {
@@ -399,107 +264,6 @@ impl Command {
         }
     }
 
-    /// Returns the keys whose whole values are rewritten, however small the command is.
-    #[must_use]
-    pub fn rewritten_keys(&self) -> BTreeSet<&Bytes> {
-        let rewrites = |write: &&Write| write.action.rewrites_value();
-        self.writes().iter().filter(rewrites).map(|write| &write.key).collect()
-    }
-
-    /// Caps the size of the resulting values.
-    pub fn limit_values(&mut self, bytes_max: usize) {
-        match self {
-            Self::Write(write) => write.limit_value(bytes_max),
-            Self::Transaction(step) => step.limit_values(bytes_max),
-            Self::Batch(writes) | Self::Series(writes) | Self::Bypass(writes) => {
-                writes.iter_mut().for_each(|write| write.limit_value(bytes_max));
-            }
-            Self::Put { .. }
-            | Self::Delete { .. }
-            | Self::Truncate { .. }
-            | Self::Verify
-            | Self::Scrub
-            | Self::RecordComparison { .. }
-            | Self::Expire { .. }
-            | Self::Tick
-            | Self::RaiseVersions { .. }
-            | Self::KeepEvents { .. }
-            | Self::StopRecording
-            | Self::TrimEvents
-            | Self::Restore { .. }
-            | Self::SetClosure(_)
-            | Self::SetReadOnly { .. } => {}
-        }
-    }
-
-    /// Adds `by_ms` to the receive time of each idempotency key, to convert it from wall time to
-    /// partition time.
-    pub fn shift_received_time(&mut self, by_ms: i64) {
-        self.update_idempotency_keys(|key| {
-            key.received_ms = key.received_ms.saturating_add_signed(by_ms);
-        });
-    }
-
-    /// Sets [`IdempotencyKey::valid_until_ms`] in each idempotency key.
-    pub fn set_valid_until(&mut self, until_ms: u64) {
-        self.update_idempotency_keys(|key| key.valid_until_ms = Some(until_ms));
-    }
-
-    fn update_idempotency_keys(&mut self, update: impl FnMut(&mut IdempotencyKey)) {
-        let writes = match self {
-            Self::Write(write) => std::slice::from_mut(write),
-            Self::Transaction(step) => {
-                return step.idempotency_key_mut().into_iter().for_each(update);
-            }
-            Self::Batch(writes) | Self::Series(writes) | Self::Bypass(writes) => &mut writes[..],
-            Self::Put { .. }
-            | Self::Delete { .. }
-            | Self::Truncate { .. }
-            | Self::Verify
-            | Self::Scrub
-            | Self::RecordComparison { .. }
-            | Self::Expire { .. }
-            | Self::Tick
-            | Self::RaiseVersions { .. }
-            | Self::KeepEvents { .. }
-            | Self::StopRecording
-            | Self::TrimEvents
-            | Self::Restore { .. }
-            | Self::SetClosure(_)
-            | Self::SetReadOnly { .. } => return,
-        };
-        writes.iter_mut().filter_map(|write| write.idempotency_key.as_mut()).for_each(update);
-    }
-
-    /// Returns why the command needs disk space, or `None` if it is admitted even when the disks
-    /// are full.
-    #[must_use]
-    pub fn space_need(&self) -> Option<SpaceNeed> {
-        match self {
-            Self::Put { .. } => Some(SpaceNeed::ForValues),
-            Self::Delete { .. } => Some(SpaceNeed::ToFreeSpace),
-            Self::Write(write) => Some(write.space_need()),
-            Self::Batch(writes) | Self::Series(writes) | Self::Bypass(writes) => {
-                writes.iter().map(Write::space_need).max()
-            }
-            Self::Transaction(TransactionCommand::Hold { .. }) => Some(SpaceNeed::ToFreeSpace),
-            Self::Transaction(step) => step.writes().iter().map(Write::space_need).max(),
-            Self::Expire { .. } => Some(SpaceNeed::ToFreeSpace),
-            Self::Restore { .. } => Some(SpaceNeed::ForValues),
-            Self::Truncate { .. }
-            | Self::Verify
-            | Self::Scrub
-            | Self::RecordComparison { .. }
-            | Self::Tick
-            | Self::RaiseVersions { .. }
-            | Self::KeepEvents { .. }
-            | Self::StopRecording
-            | Self::TrimEvents
-            | Self::SetClosure(_)
-            | Self::SetReadOnly { .. } => None,
-        }
-    }
-
     /// Whether the command's entry must carry the current time. Only plain puts and deletes, the
     /// commands that release locks, and those that keep the log and moves going, can be proposed
     /// before a new leader knows the cluster's time.
@@ -594,59 +358,5 @@ impl Command {
             Self::StopRecording => Level::LONG_RECORDING,
             Self::RaiseVersions { .. } => Level::RAISED_VERSIONS,
         }
-    }
-}
-
-impl RestoredRecord {
-    /// Returns the approximate encoded size in bytes.
-    #[must_use]
-    pub fn size(&self) -> usize {
-        const OVERHEAD: usize = 48;
-        let content_type = self.content_type.as_ref().map_or(0, String::len);
-        OVERHEAD + self.key.len() + self.value.len() + content_type
-    }
-}
-
-/// The payload of a normal log entry: the commands that were proposed together.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EntryPayload {
-    /// The commands, in the order in which they are applied.
-    pub commands: Vec<Command>,
-    /// The partition's time on the leader, in Unix milliseconds.
-    #[serde(with = "Since::<2>")]
-    pub clock_ms: u64,
-    /// How far `clock_ms` was ahead of the wall clock.
-    #[serde(with = "Since::<9>")]
-    pub ahead_ms: i64,
-    /// The partition's new time base, if it changes.
-    #[serde(with = "Since::<18>")]
-    pub base: Option<TimeBase>,
-}
-
-/// The encoded size of a payload without its commands.
-const ENVELOPE_BYTES: usize = 32;
-
-impl EntryPayload {
-    #[must_use]
-    pub fn entry_time(&self) -> EntryTime {
-        EntryTime { clock_ms: self.clock_ms, ahead_ms: self.ahead_ms, base: self.base }
-    }
-
-    #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
-        // Compute the level and size first, because most entries are too large to encode twice.
-        let timed = if self.clock_ms > 0 { Level::CLUSTER_CLOCK } else { Level::INITIAL };
-        let level = self.commands.iter().map(Command::since).fold(timed, Level::max);
-        let bytes = self.commands.iter().map(Command::size).sum::<usize>() + ENVELOPE_BYTES;
-        codec::encode_from(level, self, bytes)
-    }
-
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::decode(bytes)
-    }
-
-    /// Like [`EntryPayload::decode`], but keys and values share the memory of `bytes`.
-    pub fn decode_shared(bytes: &Bytes) -> Result<Self, DecodeError> {
-        codec::decode_shared(bytes)
     }
 }

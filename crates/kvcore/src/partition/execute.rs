@@ -3,8 +3,9 @@
 use bytes::Bytes;
 
 use super::bounds::Bounds;
-use super::command::{Condition, Limits};
+use super::condition::Condition;
 use super::events::{self, Change};
+use super::limits::Limits;
 use super::record::{Record, RecordHead};
 use super::rows::Records;
 use super::staged::Staged;

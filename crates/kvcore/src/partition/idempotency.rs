@@ -9,8 +9,9 @@ use placement::key_tag;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::command::{Condition, Limits};
+use super::condition::Condition;
 use super::execute::execute_batch_write;
+use super::limits::Limits;
 use super::outcome::WriteOutcome;
 use super::packed::{self, KEPT_BYTES_MAX, PackedResults};
 use super::rows::Records;

@@ -6,7 +6,8 @@
 use bytes::Bytes;
 use placement::key_tag;
 
-use super::command::{Command, Condition};
+use super::command::Command;
+use super::condition::Condition;
 use super::execute::parse_number;
 use super::idempotency;
 use super::record::{Record, RecordHead};

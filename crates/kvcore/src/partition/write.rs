@@ -6,7 +6,8 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::bounds::{Bound, Bounds};
-use super::command::{Condition, SpaceNeed};
+use super::command::SpaceNeed;
+use super::condition::Condition;
 use super::patch::Patch;
 use super::record::RecordHead;
 use crate::codec::{self, Since};

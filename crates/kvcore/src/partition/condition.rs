@@ -1,0 +1,43 @@
+//! The preconditions of writes.
+
+use serde::{Deserialize, Serialize};
+
+use super::record::RecordHead;
+use crate::ids::Version;
+
+/// A write's precondition on its key. It is evaluated when the command is applied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Condition {
+    /// No precondition.
+    #[default]
+    Always,
+    /// The key is absent (`If-None-Match: *`).
+    Absent,
+    /// The key is present (`If-Match: *`).
+    Present,
+    /// The key is present with this version (`If-Match: "V"`).
+    Version(Version),
+    /// The key is present with this version and this expiry time, in wall time. The version alone
+    /// is not enough, because a touch changes only the expiry time. Since feature level 11.
+    Unchanged(RecordHead),
+}
+
+impl Condition {
+    /// Returns the condition that a key is unchanged since a client read it.
+    #[must_use]
+    pub fn unchanged_since(read: Option<RecordHead>) -> Self {
+        read.map_or(Self::Absent, Self::Unchanged)
+    }
+
+    /// Evaluates the condition. The expiry time in `current` must be in wall time.
+    #[must_use]
+    pub fn holds(self, current: Option<RecordHead>) -> bool {
+        match self {
+            Self::Always => true,
+            Self::Absent => current.is_none(),
+            Self::Present => current.is_some(),
+            Self::Version(version) => current.is_some_and(|head| head.version == version),
+            Self::Unchanged(head) => current == Some(head),
+        }
+    }
+}
