@@ -21,11 +21,11 @@ use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
 use kvcore::listing::KeyRange;
 use kvcore::partition::transaction::CutId;
-use kvcore::partition::{Closure, Command, RestoredRecord, WriteOutcome};
+use kvcore::partition::{Closure, RestoredRecord, WriteOutcome};
 use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
+use kvcore::routing::writes::WriteRequest;
 use kvcore::stamp::{Stamp, TimelineTime};
-use kvcore::transaction::driver::Allowance;
 use kvcore::{Level, Version};
 use kvredis::Reply;
 use kvredis::script::{Script, ScriptId};
@@ -108,50 +108,18 @@ pub trait KeyService: Debug + Send + Sync + 'static {
     /// Returns a key's placement and its partition's leader, or `None` before the bootstrap.
     fn locate(&self, key: &[u8]) -> Option<Located>;
 
-    /// Executes a client's write, and waits for its outcome until the deadline.
+    /// Executes a list of operations, within the rate limits and quotas. Waits for the outcome until the
+    /// deadline. The outcome of a transaction has the form of an atomic batch's.
     fn write(
         &self,
-        command: Command,
-        stamp: Option<Stamp>,
+        request: WriteRequest,
         options: RequestOptions,
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>>;
-
-    /// Like [`KeyService::write`], but storage quotas do not apply.
-    fn write_beyond_quotas(
-        &self,
-        command: Command,
-        stamp: Option<Stamp>,
-        options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
-        self.write(command, stamp, options, ticket)
-    }
-
-    /// Like [`KeyService::write_beyond_quotas`], for an admin who bypasses the cluster's closure and its
-    /// rate limits. Atomic batches cannot bypass the closure.
-    fn write_bypassing(
-        &self,
-        command: Command,
-        stamp: Option<Stamp>,
-        options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
-        self.write(command, stamp, options, ticket)
-    }
 
     /// Returns whether this node leads the key, and could not complete a write within `timeout`. The caller must then
     /// reject the write. [`KeyService::write`] makes the same check.
     fn sheds(&self, key: &[u8], timeout: Duration) -> bool;
-
-    /// Executes a transaction of at least one operation, on any keys. Its outcome has the form of an
-    /// atomic batch's.
-    fn execute_transaction(
-        &self,
-        transaction: kvcore::transaction::Transaction,
-        allowance: Allowance,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>>;
 
     /// Reads a list of keys, and counts them against the rate limits. Waits at most until the deadline.
     fn read(

@@ -14,7 +14,8 @@ mod properties;
 use bytes::Bytes;
 use kvcore::Version;
 use kvcore::partition::{
-    Action, Command, Condition, Lifetime, Record, StoredResult, Write, WriteOutcome, WriteResult,
+    Action, Command, Condition, Lifetime, Record, SingleOutcome, StoredResult, Write, WriteOutcome,
+    WriteResult,
 };
 
 use crate::hash::{self, Hash, HashRead, HashWrite, is_hash};
@@ -137,7 +138,10 @@ impl Event {
     pub fn of(outcome: WriteOutcome) -> Option<Self> {
         let settled = match outcome {
             WriteOutcome::Completed { stored_result, is_replay: _ } => stored_result,
-            _ => return None,
+            other => match other.as_single()? {
+                SingleOutcome::Completed { result, is_replay: _ } => StoredResult::Single(result),
+                SingleOutcome::Rejected(_) => return None,
+            },
         };
         Some(match settled {
             StoredResult::Single(result) if result.is_success() => Self::Written(vec![result]),
@@ -149,7 +153,7 @@ impl Event {
     }
 }
 
-/// Builds the command that applies writes atomically.
+/// Builds the command that applies writes atomically to records in memory.
 #[must_use]
 pub fn command_of(mut writes: Vec<Write>) -> Command {
     if writes.len() == 1 { Command::Write(writes.remove(0)) } else { Command::Batch(writes) }

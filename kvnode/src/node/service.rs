@@ -18,12 +18,11 @@ use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
 use kvcore::listing::KeyRange;
 use kvcore::partition::transaction::CutId;
-use kvcore::partition::{Closure, Command, RestoredRecord, WriteOutcome};
+use kvcore::partition::{Closure, RestoredRecord, WriteOutcome};
 use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
+use kvcore::routing::writes::WriteRequest;
 use kvcore::stamp::{Stamp, TimelineTime};
-use kvcore::transaction::Transaction;
-use kvcore::transaction::driver::Allowance;
 use kvcore::{Level, Version};
 use placement::{NodeId, NodeName, PartitionId};
 
@@ -92,66 +91,17 @@ impl KeyService for NodeService {
 
     fn write(
         &self,
-        command: Command,
-        stamp: Option<Stamp>,
+        request: WriteRequest,
         options: RequestOptions,
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
         let router = self.node.router().with_ticket(ticket);
-        Box::pin(async move {
-            self.node.limiter().admit_command(&command)?;
-            if router.store().quotas.rejects_any() {
-                // Boxed to keep the future small.
-                Box::pin(router.check_quotas(&command, options)).await?;
-            }
-            router.write_stamped(command, stamp, options).await
-        })
-    }
-
-    fn write_beyond_quotas(
-        &self,
-        command: Command,
-        stamp: Option<Stamp>,
-        options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
-        let router = self.node.router().with_ticket(ticket);
-        Box::pin(async move {
-            self.node.limiter().admit_command(&command)?;
-            router.write_stamped(command, stamp, options).await
-        })
-    }
-
-    fn write_bypassing(
-        &self,
-        command: Command,
-        stamp: Option<Stamp>,
-        options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
-        let router = self.node.router().with_ticket(ticket);
-        Box::pin(async move { router.write_bypassing(command, stamp, options).await })
+        Box::pin(async move { router.write(request, options).await })
     }
 
     fn sheds(&self, key: &[u8], timeout: Duration) -> bool {
         let partition = self.views().with(|view| Some(view?.ring.partition_of(key)));
         partition.is_some_and(|it| self.node.router().store().sheds(it, timeout, Instant::now()))
-    }
-
-    fn execute_transaction(
-        &self,
-        transaction: Transaction,
-        allowance: Allowance,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
-        let router = self.node.router().with_ticket(ticket);
-        Box::pin(async move {
-            self.node.limiter().admit_writes(&transaction.writes)?;
-            if router.store().quotas.rejects_any() {
-                Box::pin(router.check_transaction_quotas(&transaction, allowance.deadline)).await?;
-            }
-            router.execute_transaction(transaction, &allowance).await
-        })
     }
 
     fn read(

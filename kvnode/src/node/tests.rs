@@ -14,7 +14,8 @@ use bytes::Bytes;
 use kvcore::decisions::bootstrap::BootstrapStart;
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError};
 use kvcore::group::GroupSummary;
-use kvcore::partition::{Command, Condition, WriteOutcome};
+use kvcore::partition::{Action, Lifetime, Write, WriteOutcome};
+use kvcore::routing::writes::WriteRequest;
 use kvcore::{Faults, GroupId, Level, LogIndex, Settings};
 use placement::{NodeName, PartitionBits, ReplicationFactor, TokenPolicy, Weight, Zone};
 use storage::StorageSettings;
@@ -132,13 +133,10 @@ fn within(timeout: Duration) -> RequestOptions {
     RequestOptions { direct: false, deadline: Instant::now() + timeout }
 }
 
-fn put(key: &str, value: &[u8]) -> Command {
-    Command::Put {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        value: Bytes::copy_from_slice(value),
-        content_type: None,
-        condition: Condition::Always,
-    }
+fn put(key: &str, value: &[u8]) -> WriteRequest {
+    let value = Bytes::copy_from_slice(value);
+    let action = Action::Put { value, content_type: None, lifetime: Lifetime::Unlimited };
+    WriteRequest::one(Write::unconditional(Bytes::copy_from_slice(key.as_bytes()), action))
 }
 
 async fn write(node: &Node, key: &str, value: &[u8]) -> WriteOutcome {

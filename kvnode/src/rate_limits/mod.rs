@@ -4,6 +4,7 @@
 //! clients. Once a second it reports that demand to group 0's leader, which responds with the
 //! node's new shares. While group 0 has no leader, the last shares stay in effect.
 
+mod groups;
 mod shares;
 
 use std::collections::{BTreeSet, HashMap};
@@ -15,7 +16,8 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use kvapi::claim::is_marker;
 use kvcore::cluster::{ClusterState, RateLimit, RateLimits};
-use kvcore::partition::{Action, Command, Write};
+use kvcore::partition::Write;
+use kvcore::routing::writes::WriteRequest;
 use metrics::{Counter, counter};
 use parking_lot::Mutex;
 use placement::NodeId;
@@ -23,6 +25,7 @@ use thiserror::Error;
 
 use shares::Shares;
 
+pub use groups::Grant;
 pub use shares::{Rates, RatesByPrefix};
 
 /// The burst size, as a duration: a bucket holds at most the tokens that it receives in this time.
@@ -148,24 +151,12 @@ impl Limiter {
         }
     }
 
-    /// Like [`Limiter::admit`], for the keys of a command.
-    pub fn admit_command(&self, command: &Command) -> Result<(), LimitExceeded> {
-        if self.table.load().is_none() {
-            return Ok(());
-        }
-        match command {
-            Command::Batch(writes) | Command::Series(writes) => self.admit_writes(writes),
-            other => self.admit(other.key().into_iter().map(|key| (&key[..], Access::Write))),
-        }
-    }
-
-    /// Like [`Limiter::admit`], for the operations of a batch or a transaction.
-    pub fn admit_writes(&self, writes: &[Write]) -> Result<(), LimitExceeded> {
-        let access = |write: &Write| match write.action {
-            Action::Read | Action::Check => Access::Read,
-            _ => Access::Write,
-        };
-        self.admit(writes.iter().map(|write| (&write.key[..], access(write))))
+    /// Admits the operations of a write.
+    pub fn admit_write(&self, request: &WriteRequest) -> Result<(), LimitExceeded> {
+        let access =
+            |it: &Write| if it.action.changes_key() { Access::Write } else { Access::Read };
+        let accesses = request.operations.iter().map(|write| (&write.key[..], access(write)));
+        if request.is_group() { self.admit_group(accesses) } else { self.admit(accesses) }
     }
 
     /// Like [`Limiter::admit`], for the keys on one page of a scan.
@@ -315,12 +306,7 @@ impl Bucket {
         let limit = self.limit?;
         let mut state = self.state.lock();
         state.requests += 1;
-        let elapsed = now.saturating_duration_since(state.refilled_at).as_secs_f64();
-        let capacity = (state.per_second * BURST.as_secs_f64()).max(1.0);
-        let refill = elapsed * state.per_second;
-        state.tokens = (state.tokens + refill).min(capacity);
-        state.refunds = (state.refunds + refill).min(capacity);
-        state.refilled_at = state.refilled_at.max(now);
+        state.refill(now);
         (limit == 0 || state.tokens < 1.0).then_some(limit)
     }
 
@@ -352,6 +338,17 @@ impl Bucket {
 
     fn set_share(&self, thousandths: u64) {
         self.state.lock().per_second = thousandths as f64 / 1000.0;
+    }
+}
+
+impl BucketState {
+    fn refill(&mut self, now: Instant) {
+        let elapsed = now.saturating_duration_since(self.refilled_at).as_secs_f64();
+        let capacity = (self.per_second * BURST.as_secs_f64()).max(1.0);
+        let refill = elapsed * self.per_second;
+        self.tokens = (self.tokens + refill).min(capacity);
+        self.refunds = (self.refunds + refill).min(capacity);
+        self.refilled_at = self.refilled_at.max(now);
     }
 }
 

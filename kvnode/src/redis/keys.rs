@@ -7,13 +7,12 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use kvapi::batch::ATOMIC_BYTES_MAX;
-use kvcore::partition::{Command, Limits, Record, RecordHead, Write, WriteOutcome};
-use kvcore::transaction::Transaction;
+use kvcore::partition::{Limits, Record, RecordHead, Write, WriteOutcome};
+use kvcore::routing::writes::{Mode, WriteRequest};
 use kvredis::call::MultiSet;
 use kvredis::multi::{CrossTag, tag_of};
-use kvredis::operation::{OperationKind, PartialRead, command_of};
+use kvredis::operation::{OperationKind, PartialRead};
 use kvredis::{Context, Effect, Event, FailureKind, Operation, Reply};
-use placement::share_tag;
 
 use super::errors::{
     api_error_reply, merge_parts, no_reply_memory, request_error_reply, unexpected_result,
@@ -123,14 +122,14 @@ impl<'a> Keys<'a> {
                 }
                 Effect::Read => Event::Read(self.read(operation.key.clone()).await?),
                 Effect::Replace(write, reply) => {
-                    match Event::of(self.write(Command::Write(write)).await?) {
+                    match Event::of(self.write(WriteRequest::one(write)).await?) {
                         Some(Event::Written(_)) => return Ok(reply),
                         Some(_) => Event::Start,
                         None => return Err(unexpected_result()),
                     }
                 }
                 Effect::Write(writes) => {
-                    let outcome = self.write(command_of(writes)).await?;
+                    let outcome = self.write_atomically(writes).await?;
                     Event::of(outcome).ok_or_else(unexpected_result)?
                 }
             };
@@ -193,23 +192,18 @@ impl<'a> Keys<'a> {
     }
 
     /// Executes a write, without checking the caller's access.
-    pub async fn write(&self, command: Command) -> Result<WriteOutcome, Reply> {
-        let served = self.frontend.service().write(command, None, self.options, self.ticket).await;
+    pub async fn write(&self, request: WriteRequest) -> Result<WriteOutcome, Reply> {
+        let served = self.frontend.service().write(request, self.options, self.ticket).await;
         Ok(served.map_err(|error| request_error_reply(self.frontend, error))?.value)
     }
 
     /// Applies writes atomically, without checking the caller's access.
-    pub async fn write_atomically(&self, writes: Vec<Write>) -> Result<WriteOutcome, Reply> {
-        if writes.windows(2).all(|pair| share_tag(&pair[0].key, &pair[1].key)) {
-            return self.write(Command::Batch(writes)).await;
-        }
-        let transaction = Transaction { writes, idempotency_key: None };
-        let served = self.frontend.service().execute_transaction(
-            transaction,
-            self.options.deadline.into(),
-            self.ticket,
-        );
-        Ok(served.await.map_err(|error| request_error_reply(self.frontend, error))?.value)
+    pub async fn write_atomically(&self, mut writes: Vec<Write>) -> Result<WriteOutcome, Reply> {
+        let request = match writes.len() {
+            1 => WriteRequest::one(writes.remove(0)),
+            _ => WriteRequest::new(Mode::Atomic, writes),
+        };
+        self.write(request).await
     }
 
     /// Executes several single-write operations on the same key in one log entry.
@@ -238,7 +232,7 @@ impl<'a> Keys<'a> {
             }
         }
 
-        let outcomes = match self.write(Command::Series(writes)).await {
+        let outcomes = match self.write(WriteRequest::new(Mode::Independent, writes)).await {
             Ok(WriteOutcome::Series(outcomes)) if outcomes.len() == operations.len() => outcomes,
             Ok(_) => return failed(unexpected_result()),
             Err(error) => return failed(error),

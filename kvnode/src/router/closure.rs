@@ -7,13 +7,12 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvcore::Level;
-use kvcore::partition::{Closure, Command, WriteOutcome};
-use kvcore::stamp::Stamp;
+use kvcore::partition::Closure;
 use kvcore::transaction::driver::cleanup;
 use placement::PartitionId;
 
 use super::route::ATTEMPT_TIMEOUT;
-use super::{Consistency, RequestOptions, Router, Served};
+use super::{Consistency, RequestOptions, Router};
 use crate::rpc::error::RequestError;
 
 /// Maximum partitions switched concurrently.
@@ -63,28 +62,6 @@ impl Router {
 
     pub(crate) fn has_replica_with_data(&self) -> bool {
         self.local_closures().next().is_some()
-    }
-
-    /// Like [`Router::write_stamped`], but a closure does not reject independent writes.
-    pub(crate) async fn write_bypassing(
-        &self,
-        command: Command,
-        stamp: Option<Stamp>,
-        options: RequestOptions,
-    ) -> Result<Served<WriteOutcome>, RequestError> {
-        if !self.store.has_level(Level::CLOSURES) {
-            return self.write_stamped(command, stamp, options).await;
-        }
-
-        let is_series = matches!(command, Command::Series(_));
-        let mut served = self.write_stamped(command.into_bypass(), stamp, options).await?;
-        if !is_series
-            && let WriteOutcome::Series(outcomes) = &mut served.value
-            && let Some(only) = outcomes.pop()
-        {
-            served.value = only;
-        }
-        Ok(served)
     }
 
     /// Returns the closure of each local replica that has data.

@@ -31,6 +31,7 @@ mod scan;
 mod snapshots;
 mod transactions;
 mod unresponsive;
+mod writes;
 
 #[cfg(test)]
 mod tests;
@@ -46,11 +47,9 @@ use kvadmin::view::View;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::readiness::{self, LocalGroup};
 use kvcore::health::Sickness;
-use kvcore::partition::{Command, WriteOutcome};
 use kvcore::routing::Ticket as _;
 use kvcore::routing::reads::ReadResult;
 use kvcore::settings::ELECTION_TIMEOUT;
-use kvcore::stamp::Stamp;
 use kvcore::{GroupId, LogIndex};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Placement};
 use tokio::sync::Semaphore;
@@ -58,8 +57,7 @@ use tokio::sync::Semaphore;
 use crate::admission::Ticket;
 use crate::identity::local::LocalNode;
 use crate::rate_limits::RatesByPrefix;
-use crate::replica::sizes::check_command;
-use crate::replica::store::{LocalStore, WriteResponse};
+use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 use crate::transport::Peers;
@@ -72,7 +70,7 @@ pub use kvapi::Consistency;
 pub use kvcore::listing::KeyPage;
 pub use kvcore::routing::RequestOptions;
 use outages::Outages;
-use request::{ClusterRequest, RateShares, TransferLeadership, Write};
+use request::{ClusterRequest, RateShares, TransferLeadership};
 use unresponsive::UnresponsiveNodes;
 
 /// A response, with metadata about where it was served.
@@ -183,35 +181,6 @@ impl Router {
             return Cow::Borrowed(self);
         }
         Cow::Owned(Arc::new(Self { state: Arc::clone(&self.state), ticket: ticket.clone() }))
-    }
-
-    /// Executes a client write on the leader of the key's partition.
-    ///
-    /// # Errors
-    /// [`RequestError::outcome`] shows whether the write may have been applied.
-    pub async fn write(
-        &self,
-        command: Command,
-        options: RequestOptions,
-    ) -> Result<Served<WriteOutcome>, RequestError> {
-        self.write_stamped(command, None, options).await
-    }
-
-    /// Like [`Router::write`], but the command takes effect only while its stamp is valid.
-    pub async fn write_stamped(
-        &self,
-        command: Command,
-        stamp: Option<Stamp>,
-        options: RequestOptions,
-    ) -> Result<Served<WriteOutcome>, RequestError> {
-        let key = check_command(&command, self.store.value_bytes_max)?
-            .ok_or(RequestError::KeyLength { bytes: 0 })?;
-        let partition = self.partition_of(key)?;
-        let group = GroupId::of_partition(partition);
-        let (written, node) =
-            self.route(group, Write { partition, command, stamp }, options).await?;
-        let WriteResponse { outcome } = written;
-        Ok(self.served(outcome, partition, node, None))
     }
 
     /// Executes a command on group 0's leader.

@@ -5,9 +5,9 @@
 
 use std::time::Instant;
 
-use kvcore::partition::{Command, RecordLocation, Write};
+use kvcore::partition::{RecordLocation, Write};
 use kvcore::routing::Policy;
-use kvcore::transaction::Transaction;
+use kvcore::routing::writes::{Mode, WriteRequest};
 use kvcore::{GroupId, Rejection};
 use placement::PartitionId;
 
@@ -49,72 +49,42 @@ impl Request for FindRecord {
 }
 
 impl Router {
-    /// Fails if a client's command could add data beyond a quota.
-    pub(crate) async fn check_quotas(
+    /// Fails if a client's write could add data beyond a quota.
+    pub(super) async fn check_quotas(
         &self,
-        command: &Command,
+        request: &WriteRequest,
         options: RequestOptions,
     ) -> Result<(), RequestError> {
-        if let Command::Write(_) | Command::Series(_) = command {
-            for write in command.writes() {
-                let Some(exceeded) = self.exceeded_by(write) else { continue };
-                let partition = self.partition_of(&write.key)?;
-                let record = RecordLocation::of_write(write).map(|location| (partition, location));
-                self.reject_unless_replay(exceeded, record, options).await?;
+        for operation in &request.operations {
+            let Some(exceeded) = self.exceeded_by(operation) else { continue };
+            if !self.is_replay(request, operation, options).await? {
+                return Err(RequestError::QuotaExceeded(Box::new(exceeded.counted())));
             }
-            return Ok(());
+
+            // Atomic operations share their idempotency record.
+            if request.mode != Mode::Independent {
+                break;
+            }
         }
-
-        let Some(exceeded) =
-            command.additions().find_map(|(key, _)| self.store.quotas.check(key).err())
-        else {
-            return Ok(());
-        };
-        let record = match command.writes().first() {
-            Some(Write { key, idempotency_key: Some(idempotency_key), .. }) => Some((
-                self.partition_of(key)?,
-                RecordLocation::of_batch(key, idempotency_key.clone()),
-            )),
-            _ => None,
-        };
-        self.reject_unless_replay(exceeded, record, options).await
-    }
-
-    /// Like [`Router::check_quotas`], for a transaction.
-    pub(crate) async fn check_transaction_quotas(
-        &self,
-        transaction: &Transaction,
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
-        let Some(exceeded) = transaction.writes.iter().find_map(|write| self.exceeded_by(write))
-        else {
-            return Ok(());
-        };
-
-        let view = self.view().ok_or(RequestError::NotInitialised)?;
-        let record = transaction.record_location(|key| view.ring.partition_of(key));
-        self.reject_unless_replay(exceeded, record, RequestOptions { direct: false, deadline })
-            .await
+        Ok(())
     }
 
     fn exceeded_by(&self, write: &Write) -> Option<QuotaExceeded> {
         write.can_add_data().then(|| self.store.quotas.check(&write.key).err())?
     }
 
-    async fn reject_unless_replay(
+    async fn is_replay(
         &self,
-        exceeded: QuotaExceeded,
-        record: Option<(PartitionId, RecordLocation)>,
+        request: &WriteRequest,
+        operation: &Write,
         options: RequestOptions,
-    ) -> Result<(), RequestError> {
-        if let Some((partition, location)) = record {
-            let request = FindRecord { partition, location };
-            let (is_replay, _) =
-                self.route(GroupId::of_partition(partition), request, options).await?;
-            if is_replay {
-                return Ok(());
-            }
-        }
-        Err(RequestError::QuotaExceeded(Box::new(exceeded.counted())))
+    ) -> Result<bool, RequestError> {
+        let view = self.view().ok_or(RequestError::NotInitialised)?;
+        let record = request.record_location(operation, |key| view.ring.partition_of(key));
+        let Some((partition, location)) = record else { return Ok(false) };
+
+        let find = FindRecord { partition, location };
+        let (is_found, _) = self.route(GroupId::of_partition(partition), find, options).await?;
+        Ok(is_found)
     }
 }

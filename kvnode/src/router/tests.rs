@@ -12,8 +12,9 @@ use futures_util::FutureExt;
 use kvapi::scan::ScanOrder;
 use kvcore::listing::{KeyRange, ScanResult};
 use kvcore::message::PeerMessage;
-use kvcore::partition::{Action, Command, Condition, IdempotencyKey, Write, WriteOutcome};
+use kvcore::partition::{Action, Condition, IdempotencyKey, Lifetime, Write, WriteOutcome};
 use kvcore::routing::Network;
+use kvcore::routing::writes::WriteRequest;
 use kvcore::transaction::Transaction;
 use kvcore::{Event, Faults, GroupId, Overload, Rejection, Reply, Version};
 use placement::{Epoch, NodeId};
@@ -167,7 +168,7 @@ fn fake_core(script: Script) -> CoreHandle {
 
 /// Node 1's router, with nodes 2 and 3 as peers.
 struct Setup {
-    router: Router,
+    router: Arc<Router>,
     scripts: [Script; 3],
     listeners: Vec<Listener>,
     _dir: TempDir,
@@ -225,7 +226,7 @@ async fn setup(scripts: [Script; 3]) -> Setup {
         faults: Faults::NONE,
         closing: Arc::default(),
     };
-    Setup { router: Router::new(local, store, peers), scripts, listeners, _dir: dir }
+    Setup { router: Arc::new(Router::new(local, store, peers)), scripts, listeners, _dir: dir }
 }
 
 /// Returns a key whose first owners are these nodes, in order.
@@ -242,16 +243,16 @@ fn key_of(router: &Router, owners: &[u128]) -> Bytes {
         .expect("some partition has these owners first")
 }
 
-fn put(key: &Bytes) -> Command {
-    Command::Put {
-        key: key.clone(),
-        value: Bytes::from_static(b"v"),
-        content_type: None,
-        condition: Condition::Always,
-    }
+fn put(key: &Bytes) -> WriteRequest {
+    put_value(key, Bytes::from_static(b"v"))
 }
 
-fn idempotent(key: &Bytes) -> Command {
+fn put_value(key: &Bytes, value: Bytes) -> WriteRequest {
+    let action = Action::Put { value, content_type: None, lifetime: Lifetime::Unlimited };
+    WriteRequest::one(Write::unconditional(key.clone(), action))
+}
+
+fn idempotent(key: &Bytes) -> WriteRequest {
     let idempotent = IdempotencyKey {
         text: "n".to_owned(),
         position: 0,
@@ -262,7 +263,7 @@ fn idempotent(key: &Bytes) -> Command {
         valid_until_ms: None,
     };
     let (key, condition) = (key.clone(), Condition::Always);
-    Command::Write(Write {
+    WriteRequest::one(Write {
         key,
         action: Action::Delete,
         condition,
@@ -356,7 +357,7 @@ async fn a_read_that_hangs_is_retried_on_another_node() {
 async fn a_transaction_reports_no_leader_only_if_it_has_waited_for_an_election() {
     let hanging = Script::new([Reaction::Hang]);
     let setup = setup([Script::default(), hanging, Script::default()]).await;
-    let router = Arc::new(setup.router);
+    let router = Arc::clone(&setup.router);
     let key = key_of(&router, &[2, 3]);
     let read = async |timeout: Duration| {
         let read = Write {
@@ -567,12 +568,7 @@ async fn a_direct_write_is_executed_here_or_rejected() {
 async fn a_request_that_exceeds_a_limit_is_not_routed() {
     let setup = setup([Script::default(), Script::default(), Script::default()]).await;
     let key = key_of(&setup.router, &[2]);
-    let long = Command::Put {
-        key,
-        value: Bytes::from(vec![0; 1001]),
-        content_type: None,
-        condition: Condition::Always,
-    };
+    let long = put_value(&key, Bytes::from(vec![0; 1001]));
     let error = setup.router.write(long, within(LONG)).await.unwrap_err();
     assert_eq!(error, RequestError::ValueTooLarge { bytes: 1001, bytes_max: 1000 });
     let empty = put(&Bytes::new());

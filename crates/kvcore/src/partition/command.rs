@@ -11,7 +11,7 @@ use super::closure::Closure;
 use super::condition::Condition;
 use super::transaction::TransactionCommand;
 use super::verdict::Verdict;
-use super::write::{Action, IdempotencyKey, Lifetime, Write, short_content_type};
+use super::write::{Action, IdempotencyKey, Write, short_content_type};
 use crate::codec::{self, Since};
 use crate::ids::{LogIndex, Version};
 use crate::level::Level;
@@ -180,21 +180,6 @@ impl Command {
             | Self::SetClosure(_)
             | Self::SetReadOnly { .. } => &[],
         }
-    }
-
-    /// Converts independent writes to a [`Command::Bypass`]. Returns other commands unchanged.
-    #[must_use]
-    pub fn into_bypass(self) -> Self {
-        let (key, action, condition) = match self {
-            Self::Put { key, value, content_type, condition } => {
-                (key, Action::Put { value, content_type, lifetime: Lifetime::Unlimited }, condition)
-            }
-            Self::Delete { key, condition } => (key, Action::Delete, condition),
-            Self::Write(write) => return Self::Bypass(vec![write]),
-            Self::Series(writes) => return Self::Bypass(writes),
-            other => return other,
-        };
-        Self::Bypass(vec![Write { key, action, condition, idempotency_key: None }])
     }
 
     /// Returns whether this is a series of writes to different keys. It must not wait for a lock on one

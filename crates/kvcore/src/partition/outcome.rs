@@ -113,6 +113,7 @@ impl WriteOutcome {
                 Some(SingleOutcome::Completed { result: result.clone(), is_replay: *is_replay })
             }
             Self::Rejected(error) => Some(SingleOutcome::Rejected(*error)),
+            Self::Series(outcomes) if outcomes.len() == 1 => outcomes[0].as_single(),
             Self::Completed {
                 stored_result: StoredResult::Batch(_) | StoredResult::BatchAborted { .. },
                 ..

@@ -304,6 +304,12 @@ impl IdempotencyKey {
 }
 
 impl Write {
+    /// Returns a write without a condition or an idempotency key.
+    #[must_use]
+    pub fn unconditional(key: Bytes, action: Action) -> Self {
+        Self { key, action, condition: Condition::Always, idempotency_key: None }
+    }
+
     /// Caps the size of the resulting value.
     pub fn limit_value(&mut self, bytes_max: usize) {
         if let Action::Append { value_bytes_max, .. } = &mut self.action {

@@ -7,7 +7,8 @@
 //! - The view decides which node to try. Raft decides whether that node may serve the request.
 //!
 //! [`route`] is the loop, and [`candidates`] chooses its nodes. [`reads`] has the shortcuts of
-//! linearizable reads, and [`shared`] lets identical calls share a response.
+//! linearizable reads, and [`shared`] lets identical calls share a response. [`writes`] chooses the
+//! commands of a client's write.
 
 pub mod candidates;
 mod policy;
@@ -15,6 +16,7 @@ mod read_attempts;
 pub mod reads;
 mod route;
 pub mod shared;
+pub mod writes;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

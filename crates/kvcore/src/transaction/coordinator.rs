@@ -18,8 +18,6 @@ mod prepare;
 mod protocol;
 mod reservation;
 
-use std::cmp::Reverse;
-
 use placement::{PartitionId, key_tag};
 
 pub use self::protocol::{Action, Outcome, Setback, Step, StepError};
@@ -31,7 +29,7 @@ use crate::partition::transaction::{
     CommitIdempotency, Failure, Priority, Ticket, TransactionCommand, TransactionId,
     TransactionOutcome, Verdict,
 };
-use crate::partition::{Command, Limits, RecordLocation, WriteOutcome, WriteResult, fingerprint};
+use crate::partition::{Command, Limits, WriteOutcome, WriteResult, fingerprint};
 
 /// Coordinates one transaction. Call [`Coordinator::begin`], execute the actions, and report the
 /// response to every [`Action::Send`].
@@ -115,20 +113,6 @@ enum Phase {
     /// The home of a pipeline has not responded to the abort either.
     CheckingIntents,
     Done,
-}
-
-impl Transaction {
-    /// Returns the home in which a transaction with an idempotency key stores its record, and where.
-    pub fn record_location(
-        &self,
-        partition_of: impl Fn(&[u8]) -> PartitionId,
-    ) -> Option<(PartitionId, RecordLocation)> {
-        let idempotency_key = self.idempotency_key.clone()?;
-        let keys = self.writes.iter().map(|write| (partition_of(&write.key), Reverse(&write.key)));
-
-        let (home, Reverse(lowest_key)) = keys.max()?;
-        Some((home, RecordLocation::of_batch(lowest_key, idempotency_key)))
-    }
 }
 
 impl Coordinator {

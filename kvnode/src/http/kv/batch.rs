@@ -12,7 +12,8 @@ use http::{Extensions, HeaderMap};
 use kvapi::batch::{BATCH_PATH, BatchAnswer, BatchRequest, OpResult, is_for_now};
 use kvapi::txn::TXN_PATH;
 use kvapi::{Outcome, Problem, ProblemCode, Retry};
-use kvcore::partition::{Action, Command, IdempotencyKey, Write};
+use kvcore::partition::{Action, IdempotencyKey, Write};
+use kvcore::routing::writes::{Mode, WriteRequest};
 use kvcore::stamp::Stamp;
 use placement::share_tag;
 
@@ -132,8 +133,7 @@ async fn execute_atomically(
         return Err(reject(ProblemCode::KeysApart, detail));
     }
     let atomic = Atomic::new(Kind::Batch, &writes, first.idempotency_key.is_some())?;
-    let command = Command::Batch(writes);
-    atomic
-        .respond(app, app.service().write(command, stamp, options, ticket).await, format, share)
-        .await
+    let request = WriteRequest { stamp, ..WriteRequest::new(Mode::Atomic, writes) };
+    let served = app.service().write(request, options, ticket).await;
+    atomic.respond(app, served, format, share).await
 }

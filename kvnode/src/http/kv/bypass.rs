@@ -5,7 +5,8 @@
 use bytes::Bytes;
 use http::HeaderMap;
 use kvapi::closure::KV_BYPASS_CLOSURE;
-use kvcore::partition::{Action, Command, Condition, Record, SingleOutcome, Write, WriteResult};
+use kvcore::partition::{Action, Record, SingleOutcome, Write, WriteResult};
+use kvcore::routing::writes::{WriteRequest, Writer};
 
 use crate::admission::Ticket;
 use crate::frontend::auth::Caller;
@@ -41,9 +42,9 @@ async fn read_closed(
     options: RequestOptions,
     ticket: &Ticket,
 ) -> Result<Served<Option<Record>>, RequestError> {
-    let condition = Condition::Always;
-    let read = Write { key, action: Action::Read, condition, idempotency_key: None };
-    let served = app.service().write_bypassing(Command::Write(read), None, options, ticket).await;
+    let read = WriteRequest::one(Write::unconditional(key, Action::Read));
+    let request = WriteRequest { writer: Writer::Admin, ..read };
+    let served = app.service().write(request, options, ticket).await;
     let Served { value, partition, served_by, epoch, staleness_ms } =
         served.map_err(|error| match error {
             // A read has no effect to be unsure of.

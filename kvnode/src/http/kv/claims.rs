@@ -2,47 +2,17 @@
 
 use std::time::Instant;
 
-use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use kvapi::ProblemCode;
 use kvapi::claim::{Claim, KV_CLAIM};
-use kvcore::partition::{Command, WriteOutcome};
-use kvcore::stamp::Stamp;
+use kvcore::routing::writes::Writer;
 
 use crate::admission::Ticket;
 use crate::frontend::auth::Caller;
 use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::http::server::app::App;
+use crate::router::RequestOptions;
 use crate::router::reads::Read;
-use crate::router::{RequestOptions, Served};
-use crate::rpc::error::RequestError;
-
-/// Who has sent a write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Writer {
-    Client,
-    /// A restore or a mirror. Its copy must be whole, and one rejected key would hold up all others.
-    ClaimHolder,
-    /// An admin who [bypasses](super::bypass) the cluster's closure, or who holds a claim.
-    Admin,
-}
-
-impl Writer {
-    /// Executes a write. Storage quotas apply only to clients.
-    pub fn write<'a>(
-        self,
-        app: &'a App,
-        (command, stamp): (Command, Option<Stamp>),
-        options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'a, Result<Served<WriteOutcome>, RequestError>> {
-        match self {
-            Self::Client => app.service().write(command, stamp, options, ticket),
-            Self::ClaimHolder => app.service().write_beyond_quotas(command, stamp, options, ticket),
-            Self::Admin => app.service().write_bypassing(command, stamp, options, ticket),
-        }
-    }
-}
 
 /// Rejects a write whose `KV-Claim` does not hold. Call this after the body has been received, with
 /// the write's deadline.

@@ -5,7 +5,7 @@ use http::header::{IF_MATCH, IF_NONE_MATCH};
 use kvapi::headers::ConditionError;
 use kvapi::{KnownVersions, Precondition, ProblemCode};
 use kvcore::Version;
-use kvcore::partition::{Command, Condition, Write};
+use kvcore::partition::{Condition, Write};
 
 use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::problem::condition_rejection;
@@ -33,7 +33,7 @@ impl ReadConditions {
 
 /// The conditions of a write, of which one must hold.
 ///
-/// A command has a single condition. If `If-Match` lists several versions, the write is tried with
+/// An operation has a single condition. If `If-Match` lists several versions, the write is tried with
 /// the lowest. If that fails and the key's current version is also listed, the write is retried
 /// with that version.
 #[derive(Debug)]
@@ -92,17 +92,11 @@ impl WriteConditions {
         !self.others.is_empty()
     }
 
-    /// Returns the command for the next attempt, given the key's `current` version. Returns `None`
+    /// Returns the operation for the next attempt, given the key's `current` version. Returns `None`
     /// if that version is not listed.
-    pub fn retry(&self, mut command: Command, current: Version) -> Option<Command> {
+    pub fn retry(&self, mut operation: Write, current: Version) -> Option<Write> {
         let index = self.others.binary_search(&current.get()).ok()?;
-        let (condition, idempotency_key) = match &mut command {
-            Command::Put { condition, .. } | Command::Delete { condition, .. } => (condition, None),
-            Command::Write(Write { condition, idempotency_key, .. }) => {
-                (condition, idempotency_key.as_mut())
-            }
-            _ => return None,
-        };
+        let Write { condition, idempotency_key, .. } = &mut operation;
         // Versions only increase, which also bounds the number of attempts.
         if !matches!(*condition, Condition::Version(tried) if tried < current) {
             return None;
@@ -113,7 +107,7 @@ impl WriteConditions {
         if let Some(idempotency_key) = idempotency_key {
             idempotency_key.position = index as u32 + 1;
         }
-        Some(command)
+        Some(operation)
     }
 }
 

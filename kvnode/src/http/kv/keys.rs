@@ -5,7 +5,7 @@
 //! router.
 //!
 //! A put checks the caller's permission, validates the headers, reads the body, and builds a
-//! `Command`. It passes the command to `KeyService::write`, and maps the outcome to a response.
+//! `WriteRequest`. It passes the request to `KeyService::write`, and maps the outcome to a response.
 
 use std::time::Instant;
 
@@ -20,12 +20,9 @@ use kvapi::headers::{KV_CONSISTENCY, KV_IDEMPOTENT_REPLAY, KV_STALENESS_MS, KV_T
 use kvapi::schemas::VersionTags;
 use kvapi::{Consistency, KeyPath, Precondition, Problem, ProblemCode};
 use kvcore::Version;
-use kvcore::partition::{
-    Action, Command, Lifetime, SingleOutcome, Write, WriteOutcome, WriteResult,
-};
+use kvcore::partition::{Action, Lifetime, SingleOutcome, Write, WriteOutcome, WriteResult};
+use kvcore::routing::writes::{WriteRequest, Writer};
 
-use super::bypass;
-use super::claims::{self, Writer};
 use super::conditions::{ReadConditions, WriteConditions};
 use super::key_params::{
     Binary, ChangeOp, ChangeParams, KeyHeaders, ReadParams, TimeoutHeader, TtlHeader, WriteHeaders,
@@ -41,6 +38,7 @@ use super::writes::{
     TtlKeyword, idempotency_problem, increment, parse_idempotency_key, problem_of,
     requested_lifetime,
 };
+use super::{bypass, claims};
 use crate::admission::Ticket;
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{
@@ -238,15 +236,9 @@ async fn put(
     *received_at = Some(Instant::now());
     let buffered = buffered?;
     let value = buffered.bytes;
-    let condition = conditions.first;
-    let command = match (lifetime, idempotency_key) {
-        (Lifetime::Unlimited, None) => Command::Put { key, value, content_type, condition },
-        (lifetime, idempotency_key) => {
-            let action = Action::Put { value, content_type, lifetime };
-            Command::Write(Write { key, action, condition, idempotency_key })
-        }
-    };
-    let response = write(app, head, caller, command, &conditions).await;
+    let action = Action::Put { value, content_type, lifetime };
+    let operation = Write { key, action, condition: conditions.first, idempotency_key };
+    let response = write(app, head, caller, operation, &conditions).await;
     // The value counts against the request buffer until the write has finished.
     drop(buffered.share);
     response
@@ -277,14 +269,9 @@ async fn delete(
     let conditions = WriteConditions::of(&head.headers, Precondition::for_delete)?;
     skip(app, head, body).await.map_err(body_rejection)?;
 
-    let condition = conditions.first;
-    let command = match idempotency_key {
-        None => Command::Delete { key, condition },
-        Some(_) => {
-            Command::Write(Write { key, action: Action::Delete, condition, idempotency_key })
-        }
-    };
-    write(app, head, caller, command, &conditions).await
+    let operation =
+        Write { key, action: Action::Delete, condition: conditions.first, idempotency_key };
+    write(app, head, caller, operation, &conditions).await
 }
 
 /// Increment a counter, append to a value, or change a key's TTL.
@@ -379,9 +366,8 @@ async fn change(
         }
         other => other,
     };
-    let command =
-        Command::Write(Write { key, action, condition: conditions.first, idempotency_key });
-    let response = write(app, head, caller, command, &conditions).await;
+    let operation = Write { key, action, condition: conditions.first, idempotency_key };
+    let response = write(app, head, caller, operation, &conditions).await;
     drop(buffered.share);
     response
 }
@@ -400,31 +386,29 @@ async fn write(
     app: &App,
     head: &Parts,
     caller: &Caller,
-    mut command: Command,
+    mut operation: Write,
     conditions: &WriteConditions,
 ) -> Result<Response, ApiError> {
-    let idempotency_key = command.writes().first().and_then(|it| it.idempotency_key.as_ref());
+    let idempotency_key = operation.idempotency_key.as_ref();
     let is_idempotent = idempotency_key.is_some();
     let stamp = StampHeader::parse(app, &head.headers)?.require(idempotency_key)?;
     let options = request_options(app, head)?;
     let mut writer = claims::require(app, caller, &head.headers, options.deadline).await?;
     // Naming a marker is as explicit as the header, which the `kvctl` of 0.6.0 does not send.
-    let is_admins_marker = command.key().is_some_and(|key| is_marker(key)) && caller.is_admin();
+    let is_admins_marker = is_marker(&operation.key) && caller.is_admin();
     if is_admins_marker {
         writer = Writer::Admin;
     }
 
-    // A command has one condition, so an `If-Match` list may take several attempts.
+    // An operation has one condition, so an `If-Match` list may take several attempts.
     let served = loop {
-        let retry_command = conditions.is_list().then(|| command.clone());
-        let served = writer.write(app, (command, stamp), options, Ticket::NONE).await;
+        let spare = conditions.is_list().then(|| Box::new(operation.clone()));
+        let request = WriteRequest { writer, stamp, ..WriteRequest::one(operation) };
+        let served = app.service().write(request, options, Ticket::NONE).await;
 
         let current = served.as_ref().ok().and_then(|served| conflicting_version(&served.value));
-        let retry = retry_command
-            .zip(current)
-            .and_then(|(command, current)| conditions.retry(command, current));
-        match retry {
-            Some(retry) => command = retry,
+        match spare.zip(current).and_then(|(spare, current)| conditions.retry(*spare, current)) {
+            Some(retry) => operation = retry,
             None => break served,
         }
     };

@@ -8,8 +8,7 @@ use http::{Extensions, HeaderMap};
 use kvapi::batch::BatchAnswer;
 use kvapi::txn::{TXN_PATH, TxnRequest};
 use kvcore::partition::{IdempotencyKey, Write};
-use kvcore::transaction::Transaction;
-use kvcore::transaction::driver::Allowance;
+use kvcore::routing::writes::{Mode, WriteRequest};
 
 use super::atomic::{Atomic, Kind};
 use super::key_params::{TimeoutHeader, WriteHeaders};
@@ -21,6 +20,7 @@ use crate::http::server::extract::{NoParams, Params};
 use crate::http::server::raw_values::Format;
 use crate::http::server::responses;
 use crate::replica::sizes::check_write;
+use crate::router::RequestOptions;
 use crate::runtime::response_reservation::ResponseReservation;
 
 /// Execute a transaction.
@@ -48,7 +48,7 @@ pub async fn txn(
         operations;
     super::claims::require(&app, &caller, &headers, deadline).await?;
 
-    let writes = parse_all(&app, &caller, request.ops, None, true)?;
+    let mut writes = parse_all(&app, &caller, request.ops, None, true)?;
     if has_ttl_header {
         check_ttl_header_is_unused(&writes)?;
     }
@@ -65,13 +65,13 @@ pub async fn txn(
 
     body.shrink_to(writes.iter().map(Write::size).sum());
     let atomic = Atomic::new(Kind::Transaction, &writes, idempotency_key.is_some())?;
-    let idempotency_key = idempotency_key.map(IdempotencyKey::for_batch);
-    let allowance = Allowance { response: Some(reserved.clone()), stamp, ..deadline.into() };
+    writes[0].idempotency_key = idempotency_key.map(IdempotencyKey::for_batch);
 
-    let served = app.service().execute_transaction(
-        Transaction { writes, idempotency_key },
-        allowance,
-        &ticket,
-    );
+    let request = WriteRequest {
+        stamp,
+        response: Some(reserved.clone()),
+        ..WriteRequest::new(Mode::Transaction, writes)
+    };
+    let served = app.service().write(request, RequestOptions { direct: false, deadline }, &ticket);
     atomic.respond(&app, ticket.run(served).await, format, reserved.take()).await
 }

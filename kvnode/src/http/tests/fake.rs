@@ -24,9 +24,9 @@ use kvcore::partition::{
 };
 use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
+use kvcore::routing::writes::{Encoding, WriteRequest, Writer};
 use kvcore::stamp::{Stamp, TimelineTag, TimelineTime};
 use kvcore::transaction::Transaction;
-use kvcore::transaction::driver::Allowance;
 use kvcore::{Level, LogIndex, Overload, Version};
 use placement::{NodeId, NodeName, PartitionId, Zone};
 use tokio::sync::{mpsc, watch};
@@ -196,8 +196,7 @@ impl KeyService for FakeNode {
 
     fn write(
         &self,
-        command: Command,
-        _: Option<Stamp>,
+        mut request: WriteRequest,
         options: RequestOptions,
         _: &Ticket,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
@@ -205,6 +204,15 @@ impl KeyService for FakeNode {
             self.writes.fetch_add(1, Ordering::SeqCst);
             let mut blocked = self.blocked.subscribe();
             blocked.wait_for(|blocked| !blocked).await.expect("the fake node owns the sender");
+            // The fake has only one store, in which a batch is a transaction. Nobody bypasses its closure.
+            request.writer = Writer::Client;
+            let command = match request.encode(Level::NEWEST) {
+                Encoding::Command(command) => command,
+                Encoding::Transaction(Transaction { mut writes, idempotency_key }) => {
+                    writes[0].idempotency_key = idempotency_key;
+                    Command::Batch(writes)
+                }
+            };
             let key = command.key().cloned().unwrap_or_default();
             self.fail(&key, options)?;
             let outcome = {
@@ -221,22 +229,6 @@ impl KeyService for FakeNode {
 
     fn sheds(&self, key: &[u8], timeout: Duration) -> bool {
         key == b"!slow" && timeout < Duration::from_secs(1)
-    }
-
-    fn execute_transaction(
-        &self,
-        Transaction { mut writes, idempotency_key }: Transaction,
-        allowance: Allowance,
-        _: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
-        // The fake has only one store, in which a batch is a transaction.
-        writes[0].idempotency_key = idempotency_key;
-        self.write(
-            Command::Batch(writes),
-            allowance.stamp,
-            RequestOptions { direct: false, deadline: allowance.deadline },
-            Ticket::NONE,
-        )
     }
 
     fn read(

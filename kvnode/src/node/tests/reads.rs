@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::LogIndex;
-use kvcore::partition::{Action, Command, Condition, Lifetime, Write};
+use kvcore::partition::{Action, Condition, Lifetime, Write};
+use kvcore::routing::writes::{Mode, WriteRequest};
 use kvcore::watch::events::EventCursor;
 use kvredis::Reply;
 use kvredis::operation::{Lookup, PartialRead};
@@ -28,7 +29,8 @@ async fn put(node: &Node, key: &'static str, lifetime: Lifetime, times: usize) {
     let action = Action::Put { value: "v".into(), content_type: None, lifetime };
     let write =
         Write { key: key.into(), action, condition: Condition::Always, idempotency_key: None };
-    node.router().write(Command::Series(vec![write; times]), within(TIMEOUT)).await.unwrap();
+    let request = WriteRequest::new(Mode::Independent, vec![write; times]);
+    node.router().write(request, within(TIMEOUT)).await.unwrap();
 }
 
 async fn next(watching: &mut WatchHandle) -> Notification {

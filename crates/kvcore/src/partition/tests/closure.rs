@@ -11,10 +11,17 @@ use crate::ids::Version;
 use crate::level::Level;
 use crate::partition::{
     Action, Closure, Command, Condition, DigestBuilder, Lifetime, MARKER_KEYS, PartitionState,
-    RecordMap, RestoredRecord, WriteOutcome,
+    RecordMap, RestoredRecord, Write, WriteOutcome,
 };
 use crate::read_gate::ReadGate;
 use crate::rejection::Rejection;
+
+fn bypassing_put(key: &'static str) -> Command {
+    let action =
+        Action::Put { value: "v".into(), content_type: None, lifetime: Lifetime::Unlimited };
+    let put = Write::unconditional(key.into(), action);
+    Command::Bypass(vec![Write { condition: Condition::Absent, ..put }])
+}
 
 fn closed(closure: Closure) -> (PartitionState, RecordMap) {
     let mut state = PartitionState { clock_ms: 1000, ..PartitionState::default() };
@@ -61,9 +68,9 @@ fn a_closed_partition_rejects_every_client_command_until_it_is_reopened() {
 fn a_filling_partition_applies_restores_and_bypassing_writes() {
     let (mut state, mut rows) = closed(Closure::Filling);
 
-    let _ = rows.apply(&mut state, put("new", Condition::Absent).into_bypass());
+    let _ = rows.apply(&mut state, bypassing_put("new"));
     assert_eq!(state.version, Version(2));
-    let _ = rows.apply(&mut state, put("new", Condition::Absent).into_bypass());
+    let _ = rows.apply(&mut state, bypassing_put("new"));
     assert_eq!(state.version, Version(2), "the condition still applies");
     assert_matches!(rows.apply(&mut state, restore()), WriteOutcome::Restored(_));
 }
@@ -72,10 +79,10 @@ fn a_filling_partition_applies_restores_and_bypassing_writes() {
 fn a_retired_partition_lets_a_bypass_only_read() {
     let (mut state, mut rows) = closed(Closure::Retired);
 
-    for command in [delete("k", Condition::Always).into_bypass(), restore()] {
+    for command in [Command::Bypass(vec![write("k", Action::Delete)]), restore()] {
         assert_eq!(rows.apply(&mut state, command), WriteOutcome::Closed(Closure::Retired));
     }
-    let read = Command::Write(write("k", Action::Read)).into_bypass();
+    let read = Command::Bypass(vec![write("k", Action::Read)]);
     assert_matches!(rows.apply(&mut state, read), WriteOutcome::Series(_));
 }
 
@@ -141,6 +148,6 @@ fn the_closure_is_stored_and_compared_with_the_partition() {
 
 #[test]
 fn the_commands_need_their_feature_level() {
-    let bypass = delete("k", Condition::Always).into_bypass();
+    let bypass = Command::Bypass(vec![write("k", Action::Delete)]);
     assert_eq!([Command::SetClosure(None), bypass].map(|it| it.since()), [Level::CLOSURES; 2]);
 }

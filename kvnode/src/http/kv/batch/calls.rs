@@ -7,7 +7,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use kvapi::batch::{BATCH_BYTES_MAX, OpResult};
-use kvcore::partition::{Command, Limits, Record, WriteOutcome, WriteResult};
+use kvcore::list::List;
+use kvcore::partition::{Limits, Record, Write, WriteOutcome, WriteResult};
+use kvcore::routing::writes::{Mode, WriteRequest, Writer};
 use kvcore::stamp::Stamp;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -18,7 +20,6 @@ use crate::admission::Ticket;
 use crate::frontend::rejection::response_buffer_full;
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::kv::bypass;
-use crate::http::kv::claims::Writer;
 use crate::http::kv::operations::{failure, op_result, read_result, request_problem};
 use crate::http::server::app::App;
 use crate::router::RequestOptions;
@@ -74,15 +75,15 @@ impl<'a> Calls<'a> {
         Self { writer, stamp, ..self }
     }
 
-    /// Executes a command, and returns the outcome of each of its writes.
+    /// Executes independent writes to one partition, and returns the outcome of each.
     pub async fn write(
         &self,
-        command: Command,
+        writes: List<Write>,
         ticket: &Ticket,
     ) -> Result<Vec<WriteOutcome>, RequestError> {
-        let count = command.keys().count();
+        let count = writes.len();
 
-        Ok(match self.write_with_permit(command, ticket).await? {
+        Ok(match self.write_with_permit(writes, ticket).await? {
             WriteOutcome::Series(outcomes) if outcomes.len() == count => outcomes,
             outcome => vec![outcome; count],
         })
@@ -92,13 +93,18 @@ impl<'a> Calls<'a> {
     /// a leader does not fail the batch's other writes.
     async fn write_with_permit(
         &self,
-        command: Command,
+        writes: List<Write>,
         ticket: &Ticket,
     ) -> Result<WriteOutcome, RequestError> {
-        let bytes = command.size().min(WRITE_BYTES_MAX);
+        let bytes = writes.iter().map(Write::size).sum::<usize>().min(WRITE_BYTES_MAX);
         let permit = self.write_permits.acquire_many(bytes as u32).await;
 
-        let mut write = self.writer.write(self.app, (command, self.stamp), self.options, ticket);
+        let request = WriteRequest {
+            writer: self.writer,
+            stamp: self.stamp,
+            ..WriteRequest::new(Mode::Independent, writes)
+        };
+        let mut write = self.app.service().write(request, self.options, ticket);
         if bytes >= WRITE_BYTES_MAX / Limits::BATCH_MAX {
             if let Ok(served) =
                 timeout_at(halfway_to(self.options.deadline).into(), &mut write).await

@@ -10,8 +10,9 @@ use bytes::Bytes;
 use futures_util::future::{join, join_all, join3};
 use kvapi::batch::{OpResult, is_for_now};
 use kvapi::{Problem, ProblemCode};
+use kvcore::list::List;
 use kvcore::partition::{
-    Action, Command, IdempotencyError, Lifetime, SingleOutcome, Write, WriteOutcome, WriteResult,
+    Action, IdempotencyError, SingleOutcome, Write, WriteOutcome, WriteResult,
 };
 use parking_lot::Mutex;
 use placement::PartitionId;
@@ -139,10 +140,8 @@ impl PartRun<'_> {
             return operations.into_iter().map(separately).collect();
         }
 
-        let command =
-            Command::Series(operations.iter().map(|operation| operation.write.clone()).collect());
-        let is_idempotent = command.is_idempotent();
-        let outcomes = match self.batch.calls.write(command, &self.ticket).await {
+        let is_idempotent = are_idempotent(&operations);
+        let outcomes = match self.batch.calls.write(writes_of(&operations), &self.ticket).await {
             Ok(outcomes) => outcomes,
             Err(error) if may_concern_one_key(&error) => {
                 return operations.into_iter().map(separately).collect();
@@ -265,9 +264,8 @@ impl PartRun<'_> {
 
     async fn write_run(&self, run: &[Operation]) -> Vec<OpResult> {
         let app = self.batch.calls.app;
-        let command = command_of(run.iter().map(|operation| operation.write.clone()).collect());
-        let is_idempotent = command.is_idempotent();
-        match self.batch.calls.write(command, &self.ticket).await {
+        let is_idempotent = are_idempotent(run);
+        match self.batch.calls.write(writes_of(run), &self.ticket).await {
             Ok(outcomes) => outcomes.into_iter().map(result_of).collect(),
             Err(error) => vec![failure(request_problem(app, error, is_idempotent)); run.len()],
         }
@@ -294,21 +292,12 @@ fn may_concern_one_key(error: &RequestError) -> bool {
     )
 }
 
-/// Builds the command for a run of writes. Plain puts and deletes have shorter commands.
-fn command_of(mut writes: Vec<Write>) -> Command {
-    if writes.len() != 1 {
-        return Command::Series(writes);
-    }
-    let Write { key, action, condition, idempotency_key } = writes.remove(0);
-    match (action, idempotency_key) {
-        (Action::Put { value, content_type, lifetime: Lifetime::Unlimited }, None) => {
-            Command::Put { key, value, content_type, condition }
-        }
-        (Action::Delete, None) => Command::Delete { key, condition },
-        (action, idempotency_key) => {
-            Command::Write(Write { key, action, condition, idempotency_key })
-        }
-    }
+fn writes_of(operations: &[Operation]) -> List<Write> {
+    operations.iter().map(|operation| operation.write.clone()).collect()
+}
+
+fn are_idempotent(operations: &[Operation]) -> bool {
+    operations.iter().all(|operation| operation.write.idempotency_key.is_some())
 }
 
 fn result_of(outcome: WriteOutcome) -> OpResult {

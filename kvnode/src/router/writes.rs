@@ -1,0 +1,51 @@
+//! Executes a client's [write](WriteRequest), within the rate limits and quotas.
+
+use std::sync::Arc;
+
+use kvcore::GroupId;
+use kvcore::partition::WriteOutcome;
+use kvcore::routing::writes::{Encoding, WriteRequest, Writer};
+use kvcore::transaction::driver::Allowance;
+use kvcore::transaction::runtime::Runtime;
+
+use super::request::Write;
+use super::{RequestOptions, Router, Served};
+use crate::replica::sizes::check_command;
+use crate::rpc::error::RequestError;
+
+impl Router {
+    /// Executes a write on the leaders of its keys.
+    ///
+    /// # Errors
+    /// [`RequestError::outcome`] shows whether the write may have been applied.
+    pub async fn write(
+        self: &Arc<Self>,
+        mut request: WriteRequest,
+        options: RequestOptions,
+    ) -> Result<Served<WriteOutcome>, RequestError> {
+        if request.writer != Writer::Admin {
+            self.store.limiter.admit_write(&request)?;
+        }
+        // Box the slow paths, to keep the future of a single write small.
+        if request.writer == Writer::Client && self.store.quotas.rejects_any() {
+            Box::pin(self.check_quotas(&request, options)).await?;
+        }
+
+        let stamp = request.stamp;
+        let response = request.response.take();
+        let command = match request.encode(self.store.level()) {
+            Encoding::Command(command) => command,
+            Encoding::Transaction(transaction) => {
+                let allowance = Allowance { response, stamp, ..options.deadline.into() };
+                return Box::pin(self.execute_transaction(transaction, &allowance)).await;
+            }
+        };
+
+        let key = check_command(&command, self.store.value_bytes_max)?;
+        let partition = self.partition_of(key.ok_or(RequestError::KeyLength { bytes: 0 })?)?;
+        let group = GroupId::of_partition(partition);
+        let (written, node) =
+            self.route(group, Write { partition, command, stamp }, options).await?;
+        Ok(self.served(written.outcome, partition, node, None))
+    }
+}
