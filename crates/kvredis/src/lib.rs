@@ -21,6 +21,7 @@ pub mod hash;
 pub mod info;
 pub mod multi;
 pub mod multi_key;
+mod multi_set;
 mod number;
 pub mod operation;
 pub mod parser;

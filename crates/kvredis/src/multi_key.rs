@@ -1,13 +1,16 @@
 //! Splits multi-key commands, such as `MGET` and `DEL`, into atomic parts.
 
 use bytes::Bytes;
-use kvcore::partition::{Action, Condition, Limits, Write, WriteResult};
+use kvcore::partition::{Action, Limits, Write, WriteResult};
 use placement::key_tag;
 use serde::{Deserialize, Serialize};
 
 use crate::multi::CrossTag;
 use crate::operation::{Lookup, Operation, OperationKind};
 use crate::reply::Reply;
+
+/// The maximum [size](Write::size) of the writes in an atomic part, as for an atomic batch over HTTP.
+pub(crate) const WRITE_BYTES_MAX: usize = 4 << 20;
 
 /// A request to read distinct keys at one instant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +69,7 @@ impl Part {
 /// by default, or else one for each tag.
 ///
 /// # Errors
-/// A part would have more keys. Only [`CrossTag::Split`] divides such a part.
+/// A part would have more keys, or write too many bytes. Only [`CrossTag::Split`] divides such a part.
 pub fn split(
     operations: &[Operation],
     cross_tag: CrossTag,
@@ -97,10 +100,13 @@ pub fn split(
         let positions: Vec<Vec<usize>> =
             distinct.map(|same| same.iter().take(repeats_max).map(|it| it.2).collect()).collect();
 
-        let part_keys_max = match cross_tag {
-            _ if positions.len() <= keys_max => keys_max,
-            CrossTag::Split => Limits::BATCH_MAX.min(keys_max),
-            CrossTag::Atomic | CrossTag::Reject => return Err(too_many_keys(keys_max)),
+        let size = |positions: &Vec<usize>| delete(operations[positions[0]].key.clone()).size();
+        let written = if kind == Kind::Delete { positions.iter().map(size).sum() } else { 0 };
+        let part_keys_max = match check_write_limits(positions.len(), written, keys_max) {
+            Ok(()) => keys_max,
+            // This many of the longest keys fit in a write.
+            Err(_) if cross_tag == CrossTag::Split => Limits::BATCH_MAX.min(keys_max),
+            Err(excess) => return Err(excess.reply()),
         };
         let mut rest = positions.into_iter().peekable();
         while rest.peek().is_some() {
@@ -116,11 +122,46 @@ pub fn split(
     Ok(parts)
 }
 
-fn too_many_keys(keys_max: usize) -> Reply {
-    Reply::error(format_args!(
-        "an atomic command can have at most {keys_max} keys: send several commands, or start the \
-         node with --redis-cross-tag split"
-    ))
+/// The limit that an atomic command exceeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Excess {
+    Keys { keys_max: usize },
+    Bytes,
+}
+
+/// Checks the number of keys in an atomic part, and the bytes that it writes.
+pub(crate) fn check_write_limits(keys: usize, bytes: usize, keys_max: usize) -> Result<(), Excess> {
+    if keys > keys_max {
+        return Err(Excess::Keys { keys_max });
+    }
+    if bytes > WRITE_BYTES_MAX { Err(Excess::Bytes) } else { Ok(()) }
+}
+
+impl Excess {
+    pub(crate) fn reply(self) -> Reply {
+        let text = self.describe();
+        Reply::error(format_args!("{text}, or start the node with --redis-cross-tag split"))
+    }
+
+    /// Returns the error for a command that no setting splits.
+    pub(crate) fn reply_without_split(self) -> Reply {
+        Reply::error(self.describe())
+    }
+
+    fn describe(self) -> String {
+        let limit = match self {
+            Self::Keys { keys_max } if keys_max < Limits::ATOMIC_KEYS_MAX => {
+                format!("have at most {keys_max} keys until you run `kvctl upgrade finish`")
+            }
+            Self::Keys { keys_max } => format!("have at most {keys_max} keys"),
+            Self::Bytes => format!("write at most {WRITE_BYTES_MAX} bytes, with 48 for each key"),
+        };
+        format!("an atomic command can {limit}: send several commands")
+    }
+}
+
+fn delete(key: Bytes) -> Write {
+    Write::unconditional(key, Action::DeleteIfPresent)
 }
 
 /// Returns the reply for one key of a [`PartRequest::Delete`].
@@ -150,9 +191,6 @@ impl Kind {
     }
 
     fn request(self, keys: impl Iterator<Item = Bytes>) -> PartRequest {
-        let action = Action::DeleteIfPresent;
-        let condition = Condition::Always;
-        let delete = |key| Write { key, action: action.clone(), condition, idempotency_key: None };
         match self {
             Self::Delete => PartRequest::Delete(keys.map(delete).collect()),
             Self::Get | Self::Exists => {
@@ -199,16 +237,32 @@ mod tests {
     #[test]
     fn a_command_is_atomic_or_rejected_by_default() {
         assert_eq!(sizes(CrossTag::Atomic, "a b c a b c"), Ok(vec![3]));
-        assert_eq!(sizes(CrossTag::Atomic, "a b c d"), Err(too_many_keys(3)));
-        assert_eq!(sizes(CrossTag::Atomic, "{t}a {t}b {t}c {t}d"), Err(too_many_keys(3)));
+        assert_eq!(sizes(CrossTag::Atomic, "a b c d"), Err(Excess::Keys { keys_max: 3 }.reply()));
+        assert_eq!(
+            sizes(CrossTag::Atomic, "{t}a {t}b {t}c {t}d"),
+            Err(Excess::Keys { keys_max: 3 }.reply())
+        );
     }
 
     #[test]
     fn only_the_split_setting_divides_a_tag() {
         let keys = "{t}a {t}b {t}c {t}d {t}e x";
         assert_eq!(sizes(CrossTag::Split, keys), Ok(vec![3, 2, 1]));
-        assert_eq!(sizes(CrossTag::Reject, keys), Err(too_many_keys(3)));
+        assert_eq!(sizes(CrossTag::Reject, keys), Err(Excess::Keys { keys_max: 3 }.reply()));
         assert_eq!(sizes(CrossTag::Reject, "a b c d"), Ok(vec![1; 4]));
+    }
+
+    #[test]
+    fn a_delete_of_long_keys_is_rejected_unless_it_may_be_split() {
+        let delete = |number: usize| Operation {
+            key: format!("{{t}}{number:04093}").into(),
+            kind: OperationKind::Delete,
+        };
+        let operations: Vec<_> = (0..2000).map(delete).collect();
+        let parts = |cross_tag| split(&operations, cross_tag, Limits::ATOMIC_KEYS_MAX);
+
+        assert_eq!(parts(CrossTag::Atomic), Err(Excess::Bytes.reply()));
+        assert_eq!(parts(CrossTag::Split).map(|parts| parts.len()), Ok(2));
     }
 
     #[test]

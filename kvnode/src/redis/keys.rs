@@ -1,16 +1,15 @@
 //! Executes commands on keys by passing the reads and writes that `kvredis` requests to the
 //! service.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use kvapi::batch::ATOMIC_BYTES_MAX;
+use kvcore::Level;
 use kvcore::partition::{Limits, Record, RecordHead, Write, WriteOutcome};
 use kvcore::routing::writes::{Mode, WriteRequest};
 use kvredis::call::MultiSet;
-use kvredis::multi::{CrossTag, tag_of};
+use kvredis::multi::CrossTag;
 use kvredis::operation::{OperationKind, PartialRead};
 use kvredis::{Context, Effect, Event, FailureKind, Operation, Reply};
 
@@ -255,46 +254,28 @@ impl<'a> Keys<'a> {
         cross_tag: CrossTag,
     ) -> Result<Reply, Reply> {
         self.require(multi_set.pairs.iter().map(|(key, _)| Permission::Write(key)))?;
-        if cross_tag == CrossTag::Atomic {
-            let checked = multi_set.pairs.iter().try_for_each(|(key, _)| check_key(key));
-            checked.map_err(|error| request_error_reply(self.frontend, error))?;
-            return self.batch(multi_set).await;
-        }
-        let MultiSet { pairs, only_new } = multi_set;
-        let mut parts = BTreeMap::<Bytes, Vec<_>>::new();
-        for (key, value) in pairs {
-            check_key(&key).map_err(|error| request_error_reply(self.frontend, error))?;
-            parts.entry(tag_of(&key)).or_default().push((key, value));
-        }
-        match parts.len() {
-            1 => {}
-            _ if only_new => return Err(CrossTag::cross_slot_error()),
-            _ => cross_tag.require_split()?,
-        }
-        let write = |pairs| async move {
-            Self::new(self.frontend, self.caller, self.ticket)
-                .batch(MultiSet { pairs, only_new })
-                .await
+        let checked = multi_set.pairs.iter().try_for_each(|(key, _)| check_key(key));
+        checked.map_err(|error| request_error_reply(self.frontend, error))?;
+
+        let only_new = multi_set.only_new;
+        let parts = multi_set.parts(cross_tag, Limits::atomic_keys_max(self.level()))?;
+        // A split command can have any number of parts, so each gets a timeout of its own.
+        let is_split = parts.len() > 1;
+        let write = |writes| async move {
+            let own = Self::new(self.frontend, self.caller, self.ticket);
+            let keys = if is_split { &own } else { self };
+            let outcome = keys.write_atomically(writes).await?;
+            Ok(MultiSet::reply(only_new, outcome))
         };
-        let results = stream::iter(parts.into_values().map(write)).buffered(CONCURRENT_PARTS_MAX);
+
+        let results = stream::iter(parts.into_iter().map(write)).buffered(CONCURRENT_PARTS_MAX);
         merge_parts(results.collect().await)?.pop().ok_or_else(unexpected_result)
     }
 
-    async fn batch(&self, multi_set: MultiSet) -> Result<Reply, Reply> {
-        let only_new = multi_set.only_new;
-        let writes = multi_set.writes();
-        if writes.len() > Limits::BATCH_MAX {
-            let keys_max = Limits::BATCH_MAX;
-            return Err(Reply::error(format_args!("at most {keys_max} keys can be set together")));
-        }
-        if writes.iter().map(Write::size).sum::<usize>() > ATOMIC_BYTES_MAX {
-            let text = format!(
-                "the total size of values that are set together must be at most {ATOMIC_BYTES_MAX} bytes"
-            );
-            return Err(Reply::error(text));
-        }
-        let outcome = self.write_atomically(writes).await?;
-        Ok(MultiSet::reply(only_new, outcome))
+    /// Returns the cluster's feature level. Without a cluster, a command fails later.
+    pub fn level(&self) -> Level {
+        let views = self.frontend.service().views();
+        views.with(|view| view.map_or(Level::NEWEST, |view| view.state.level))
     }
 }
 

@@ -16,14 +16,14 @@ use kvredis::operation::{Lookup, OperationKind, PartialRead};
 use kvredis::{Combine, Event, Operation, Reply};
 
 use super::errors::{is_retryable, unexpected_result};
-use super::keys::{Keys, read_within};
+use super::keys::{CONCURRENT_PARTS_MAX, Keys, read_within};
 use super::serve::RedisServer;
 use crate::frontend::quotas::Quotas;
 use crate::frontend::response_memory::ResponseMemory;
 use crate::router::reads::{self, Item, Omit, Read, ReadConsistency};
 use crate::runtime::memory::Permit;
 
-/// The maximum number of parts of one command that are read or deleted concurrently.
+/// The maximum number of parts of one command that are read concurrently.
 const PARTS_IN_FLIGHT_MAX: usize = 16;
 
 /// The executor of one multi-key command.
@@ -47,13 +47,13 @@ impl MultiKey<'_> {
     }
 
     fn split(&self, operations: &[Operation]) -> Result<Vec<Part>, Reply> {
-        let views = self.keys.frontend.service().views();
-        let level = views.with(|view| view.map(|view| view.state.level)).unwrap_or_default();
+        let level = self.keys.level();
+        let is_write = operations.iter().any(Operation::writes);
         let keys_max = Limits::atomic_keys_max(level);
 
         match split(operations, self.server.options.cross_tag, keys_max) {
-            // Until an upgrade is finished, a command that version 0.6.0 splits must not fail.
-            Err(_) if level < Level::LARGE_ATOMIC_REQUESTS => {
+            // Until an upgrade is finished, a read that version 0.6.0 splits must not fail.
+            Err(_) if !is_write && level < Level::LARGE_ATOMIC_REQUESTS => {
                 split(operations, CrossTag::Split, keys_max)
             }
             parts => parts,
@@ -79,7 +79,8 @@ impl MultiKey<'_> {
         };
 
         let results = parts.into_iter().map(|part| self.part(part, is_write, &memory));
-        let mut results = stream::iter(results).buffered(PARTS_IN_FLIGHT_MAX);
+        let in_flight_max = if is_write { CONCURRENT_PARTS_MAX } else { PARTS_IN_FLIGHT_MAX };
+        let mut results = stream::iter(results).buffered(in_flight_max);
         let mut error = None;
         while let Some(result) = results.next().await {
             match result {

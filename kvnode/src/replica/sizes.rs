@@ -1,4 +1,6 @@
 //! Size limits of requests. They apply to requests from clients and from other nodes.
+//!
+//! They do not depend on the feature level: a sender may see a raised level before this node does.
 
 use kvcore::partition::transaction::TransactionCommand;
 use kvcore::partition::{Action, Command, IdempotencyKey, Limits, RestoredRecord, Write};
@@ -42,7 +44,10 @@ pub(crate) fn check_command(
             let first = writes.first().map(|write| &write.key[..]);
             let has_other_tag =
                 |write: &Write| first.is_none_or(|first| !share_tag(first, &write.key));
-            let is_valid = writes.len() <= Limits::BATCH_MAX
+            let is_idempotent = writes.iter().any(|write| write.idempotency_key.is_some());
+            let writes_max =
+                if is_idempotent { Limits::BATCH_MAX } else { Limits::ATOMIC_KEYS_MAX };
+            let is_valid = writes.len() <= writes_max
                 && writes.iter().all(has_valid_idempotency_key)
                 && !writes.iter().any(has_other_tag);
             Ok(first.filter(|_| is_valid))
@@ -103,7 +108,7 @@ pub(crate) fn is_valid_step(
         }
         TransactionCommand::Commit(commit) => {
             commit.positions.len() == commit.writes.len()
-                && commit.tickets.len() < Limits::BATCH_MAX
+                && commit.tickets.len() < Limits::ATOMIC_KEYS_MAX
                 && commit
                     .tickets
                     .iter()
@@ -112,6 +117,7 @@ pub(crate) fn is_valid_step(
                     it.key.is_valid()
                         && check_key(&it.scope).is_ok()
                         && it.results.len() < Limits::BATCH_MAX
+                        && commit.writes.len() <= Limits::BATCH_MAX
                 })
         }
         TransactionCommand::Forget { ids } => ids.len() <= FORGET_IDS_MAX,
@@ -122,7 +128,7 @@ pub(crate) fn is_valid_step(
         | TransactionCommand::Release { .. }
         | TransactionCommand::Renew { .. } => true,
     };
-    is_valid && step.writes().len() <= Limits::BATCH_MAX
+    is_valid && step.writes().len() <= Limits::ATOMIC_KEYS_MAX
 }
 
 /// Whether the write's idempotency key, if it has one, is within the limits.

@@ -339,7 +339,7 @@ impl<R> Proposer<R> {
                     bytes += command.size();
                     operations += command.operations();
 
-                    // An entry is applied in one turn, so it takes no more work than the largest batch.
+                    // An entry is applied in one turn, so commands share one only up to a full series.
                     let is_full = bytes > bytes_max || operations > Limits::BATCH_MAX;
                     if is_full && !payload.commands.is_empty() {
                         self.waiting.commands.push_front((GroupCommand::Partition(command), reply));

@@ -214,7 +214,7 @@ impl Coordinator {
         let results = with_final_versions(std::mem::take(results), resolved);
         *progress = Progress::Resolved { results, is_confirmed };
         let all = || self.participants.iter().map(|it| &it.progress);
-        if all().any(|it| matches!(it, Progress::Resolving { .. })) {
+        if all().rev().any(|it| matches!(it, Progress::Resolving { .. })) {
             return;
         }
         // A committed decision must outlive every intent that it names.

@@ -46,7 +46,8 @@ impl Coordinator {
         self.participants[index].progress = progress;
 
         // Wait for all prepares. A prepare could otherwise arrive after the attempt's release.
-        if self.participants.iter().all(|it| it.progress != Progress::Preparing) {
+        // The last participants tend to respond last, so a search from the end is short.
+        if self.participants.iter().rev().all(|it| it.progress != Progress::Preparing) {
             self.prepare_next(actions);
         }
     }
