@@ -115,3 +115,24 @@ async fn a_tenant_is_limited_across_all_nodes_and_other_tenants_are_unaffected()
     ensure!(greedy.keys().eq([&204]), "{greedy:?}");
     cluster.finish()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn setting_one_limit_leaves_the_others_unchanged() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions { nodes: 1, ..ClusterOptions::default() }).await?;
+    let steps = [
+        ("--reads 500", "a/ 500 unlimited"),
+        ("--writes 80", "a/ 500 80"),
+        ("--bytes 1GiB", "a/ 500 80 1.00 GiB"),
+        ("--reads unlimited", "a/ unlimited 80 1.00 GiB"),
+        ("--reads 0 --bytes unlimited", "a/ 0 80"),
+        ("--reads unlimited --writes unlimited", "no limits"),
+    ];
+
+    for (flags, expected) in steps {
+        let line = format!("limit set a/ {flags}");
+        let shown = kvctl_ok(&cluster, &line.split(' ').collect::<Vec<_>>()).await?;
+        let words = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+        ensure!(words.contains(expected), "{line}: {shown}");
+    }
+    cluster.finish()
+}

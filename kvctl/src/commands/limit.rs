@@ -40,24 +40,24 @@ enum Command {
     },
 }
 
-/// The two rates are set together, and the quota separately.
+/// An omitted limit stays as it is.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 struct Limit {
-    /// Reads per second; unlimited if only --writes is given.
-    #[arg(long, value_name = "N", value_parser = whole::<u64>)]
-    reads: Option<u64>,
-    /// Writes per second; unlimited if only --reads is given.
-    #[arg(long, value_name = "N", value_parser = whole::<u64>)]
-    writes: Option<u64>,
+    /// Reads per second, or `unlimited` [default: unchanged].
+    #[arg(long, value_name = "N", value_parser = parse_rate)]
+    reads: Option<Bound>,
+    /// Writes per second, or `unlimited` [default: unchanged].
+    #[arg(long, value_name = "N", value_parser = parse_rate)]
+    writes: Option<Bound>,
     /// Storage quota for live keys and values before replication, such as 10GiB, or `unlimited` [default: unchanged].
     #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
-    bytes: Option<QuotaSize>,
+    bytes: Option<Bound>,
 }
 
 /// `None` is unlimited.
 #[derive(Clone, Copy, Debug)]
-struct QuotaSize(Option<u64>);
+struct Bound(Option<u64>);
 
 #[derive(Serialize)]
 struct Limits {
@@ -71,11 +71,11 @@ pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failur
     match command {
         Command::Ls => {}
         Command::Set { prefix, limit } => {
-            if let Some(QuotaSize(bytes)) = limit.bytes {
+            if let Some(Bound(bytes)) = limit.bytes {
                 set_quota(&client, &prefix, bytes).await?;
             }
             if limit.reads.is_some() || limit.writes.is_some() {
-                set_rates(&client, &prefix, limit.reads, limit.writes).await?;
+                change_rates(&client, &prefix, &limit).await?;
             }
         }
         Command::Rm { prefix } => remove(&client, &prefix).await?,
@@ -91,11 +91,19 @@ pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failur
     output::text(&table(globals, &limits))
 }
 
-fn parse_quota(text: &str) -> Result<QuotaSize, String> {
+fn parse_rate(text: &str) -> Result<Bound, String> {
+    parse_bound(text, whole::<u64>)
+}
+
+fn parse_quota(text: &str) -> Result<Bound, String> {
+    parse_bound(text, parse_quota_size)
+}
+
+fn parse_bound(text: &str, parse: fn(&str) -> Result<u64, String>) -> Result<Bound, String> {
     if text.trim().eq_ignore_ascii_case("unlimited") {
-        return Ok(QuotaSize(None));
+        return Ok(Bound(None));
     }
-    parse_quota_size(text).map(|bytes| QuotaSize(Some(bytes)))
+    parse(text).map(|number| Bound(Some(number)))
 }
 
 pub fn parse_quota_size(text: &str) -> Result<u64, String> {
@@ -111,6 +119,17 @@ async fn list(client: &Client) -> Result<Limits, ClientError> {
     let RateLimits { limits } = client.ask(RATE_LIMITS_PATH).await?;
     let Quotas { quotas, .. } = client.ask(QUOTAS_PATH).await?;
     Ok(Limits { limits, quotas })
+}
+
+/// Changes the given rates. The cluster replaces both rates of a prefix together.
+async fn change_rates(client: &Client, prefix: &OsStr, limit: &Limit) -> Result<(), Failure> {
+    let RateLimits { limits } = client.ask(RATE_LIMITS_PATH).await?;
+    let wanted = Some(prefix.as_bytes().to_vec());
+    let current = limits.iter().find(|it| prefix_of_rates(it) == wanted);
+
+    let reads = limit.reads.map_or(current.and_then(|it| it.reads), |Bound(rate)| rate);
+    let writes = limit.writes.map_or(current.and_then(|it| it.writes), |Bound(rate)| rate);
+    set_rates(client, prefix, reads, writes).await
 }
 
 async fn set_rates(
