@@ -3,6 +3,7 @@
 
 mod reads;
 mod scripts;
+mod writes;
 
 use integration_tests::cluster::Cluster;
 use integration_tests::metrics;

@@ -12,9 +12,9 @@ use crate::batches::batch;
 use crate::redis_groups::{numbered, pipeline};
 use crate::transactions::session::{Session, get};
 
-const KEYS_MAX: usize = 10_000;
+pub(super) const KEYS_MAX: usize = 10_000;
 
-async fn start(partitions: u32, arguments: &[&str]) -> anyhow::Result<(Cluster, Redis)> {
+pub(super) async fn start(partitions: u32, arguments: &[&str]) -> anyhow::Result<(Cluster, Redis)> {
     let options = ClusterOptions {
         partitions,
         arguments: arguments.iter().map(ToString::to_string).collect(),
@@ -32,11 +32,15 @@ async fn start(partitions: u32, arguments: &[&str]) -> anyhow::Result<(Cluster, 
     Ok((cluster, redis))
 }
 
-async fn connect(cluster: &Cluster, node: usize) -> anyhow::Result<Redis> {
+pub(super) async fn connect(cluster: &Cluster, node: usize) -> anyhow::Result<Redis> {
     Redis::connect(&cluster.node(node).redis_address()?).await
 }
 
-async fn call(redis: &mut Redis, command: &str, keys: &[String]) -> anyhow::Result<String> {
+pub(super) async fn call(
+    redis: &mut Redis,
+    command: &str,
+    keys: &[String],
+) -> anyhow::Result<String> {
     let words: Vec<_> = [command].into_iter().chain(keys.iter().map(String::as_str)).collect();
     redis.call(&words).await
 }
