@@ -36,7 +36,7 @@ use thiserror::Error;
 use crate::admission::Ticket;
 use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
-use crate::rate_limits::Access;
+use crate::rate_limits::Limiter;
 use crate::router::contents::{Contents, ContentsRequest, WantedChanges};
 use crate::router::cuts::{CutOutcome, WantedCut};
 use crate::router::reads::{Items, Read};
@@ -132,12 +132,6 @@ pub trait KeyService: Debug + Send + Sync + 'static {
     /// Returns why the cluster rejects clients, if it does.
     fn closure(&self) -> BoxFuture<'_, Option<Closure>>;
 
-    /// Returns whether an operation on this key may share a call with operations on other keys. A rate
-    /// limit must see each operation separately.
-    fn may_group(&self, _key: &[u8]) -> bool {
-        false
-    }
-
     /// Returns whether writes that add data to this key are rejected. Its other writes must then not share
     /// a command with them.
     fn is_over_quota(&self, _key: &[u8]) -> bool {
@@ -181,8 +175,8 @@ pub trait KeyService: Debug + Send + Sync + 'static {
 
 /// Runs the transactions and scripts of Redis clients.
 pub trait TransactionService: Debug + Send + Sync + 'static {
-    /// Counts the keys of commands that are about to run as a transaction against the rate limits.
-    fn admit(&self, accesses: &[(&[u8], Access)]) -> Result<(), RequestError>;
+    /// Returns the rate limits, against which a transaction counts its keys before it runs.
+    fn limiter(&self) -> &Limiter;
 
     /// Runs a transaction, and waits for its verdict until the deadline.
     fn transact(

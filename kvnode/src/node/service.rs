@@ -36,7 +36,7 @@ use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
 use crate::router::contents::{Contents, ContentsRequest, CutChoice, WantedChanges};
 use crate::router::cuts::{CutOutcome, WantedCut};
-use crate::router::reads::{Items, Read};
+use crate::router::reads::{Charge, Items, Read};
 use crate::router::{KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
@@ -112,8 +112,11 @@ impl KeyService for NodeService {
     ) -> BoxFuture<'_, Result<Items, RequestError>> {
         let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
-            if read.is_limited {
-                self.node.limiter().admit(read.keys.iter().map(|key| (&key[..], Access::Read)))?;
+            let accesses = || read.keys.iter().map(|key| (&key[..], Access::Read));
+            match read.charge {
+                Charge::Request => self.node.limiter().admit(accesses())?,
+                Charge::Group => self.node.limiter().admit_group(accesses())?,
+                Charge::Nothing => {}
             }
             router.read_list(read, options).await
         })
@@ -121,10 +124,6 @@ impl KeyService for NodeService {
 
     fn closure(&self) -> BoxFuture<'_, Option<Closure>> {
         Box::pin(self.node.router.closure())
-    }
-
-    fn may_group(&self, key: &[u8]) -> bool {
-        !self.node.limiter().covers(key) && !self.is_over_quota(key)
     }
 
     fn is_over_quota(&self, key: &[u8]) -> bool {

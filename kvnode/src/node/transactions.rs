@@ -10,14 +10,14 @@ use placement::PartitionId;
 
 use super::Node;
 use crate::admission::Ticket;
-use crate::rate_limits::Access;
+use crate::rate_limits::Limiter;
 use crate::router::RequestOptions;
 use crate::rpc::error::RequestError;
 use crate::service::TransactionService;
 
 impl TransactionService for Node {
-    fn admit(&self, uses: &[(&[u8], Access)]) -> Result<(), RequestError> {
-        Ok(self.limiter().admit(uses.iter().copied())?)
+    fn limiter(&self) -> &Limiter {
+        &self.limiter
     }
 
     fn transact(

@@ -137,12 +137,6 @@ impl Limiter {
         Ok(())
     }
 
-    /// Returns whether any limit applies to a key.
-    #[must_use]
-    pub fn covers(&self, key: &[u8]) -> bool {
-        self.table.load().as_deref().is_some_and(|table| table.buckets_for(key).next().is_some())
-    }
-
     /// Undoes the admission of one read. Refunds are limited to the same rate as reads, because a
     /// refunded read has still loaded the node.
     pub fn refund_read(&self, key: &[u8]) {

@@ -11,10 +11,11 @@ use kvredis::{Call, Effect, Event, Reply};
 
 use super::errors::{request_error_reply, unexpected_result};
 use super::keys::Keys;
-use super::transactions::Transactions;
+use super::transactions::{Transactions, accesses_of, accesses_of_key};
 use crate::frontend::auth::Permission;
 use crate::frontend::quotas::Quotas;
-use crate::router::reads::{Omit, Read, ReadConsistency};
+use crate::rate_limits::Access;
+use crate::router::reads::{Charge, Omit, Read, ReadConsistency};
 use crate::rpc::error::Outcome;
 use crate::runtime::response_reservation::ResponseReservation;
 
@@ -36,13 +37,23 @@ impl Transactions<'_> {
             return Vec::new();
         }
 
-        match kind {
+        // A unit that a rate limit would reject ends the group, and runs alone.
+        let limiter = self.server.transactions.limiter();
+        let mut grant = limiter.admit_leading(units.iter().map(accesses_of_unit));
+        units.truncate(grant.members_max().unwrap_or(units.len()));
+        if units.is_empty() {
+            return Vec::new();
+        }
+
+        let replies = match kind {
             GroupKind::Reads => read_group(&keys, &units, quotas).await,
             GroupKind::OneTag | GroupKind::Transaction => {
                 let resolved = self.resolve_scripts(&mut units).await;
                 self.write_group(&keys, kind, &units[..resolved]).await
             }
-        }
+        };
+        grant.refund_from(count_executed(&units, replies.len()));
+        replies
     }
 
     /// Returns whether the caller may use the keys that a unit names.
@@ -114,6 +125,25 @@ impl Transactions<'_> {
     }
 }
 
+fn accesses_of_unit(unit: &Unit) -> Vec<(&[u8], Access)> {
+    match unit {
+        Unit::Key(operation, _) => accesses_of_key(operation.key_use()).collect(),
+        Unit::Atomic(atomic) => {
+            atomic.commands.iter().flat_map(|(call, _)| accesses_of(call)).collect()
+        }
+    }
+}
+
+/// Returns how many of the first units have their replies.
+fn count_executed(units: &[Unit], replies: usize) -> usize {
+    let mut requests = 0;
+    let has_replies = |unit: &&Unit| {
+        requests += unit.requests();
+        requests <= replies
+    };
+    units.iter().take_while(has_replies).count()
+}
+
 fn script_id(eval: &Eval) -> ScriptId {
     match &eval.script {
         Ok(script) => script.id(),
@@ -129,6 +159,7 @@ async fn read_group(keys: &Keys<'_>, units: &[Unit], quotas: &Quotas) -> Vec<Rep
     let read = Read {
         consistency: ReadConsistency::Snapshot,
         omit: if needs_whole_values { Omit::Unavailable } else { Omit::UnavailableOrLarge },
+        charge: Charge::Nothing,
         response: Some(ResponseReservation::new(&quotas.responses)),
         ..Read::of(commands.iter().map(|operation| operation.key.clone()))
     };
@@ -146,10 +177,6 @@ async fn read_group(keys: &Keys<'_>, units: &[Unit], quotas: &Quotas) -> Vec<Rep
         let Some(rest) = bytes_left.checked_sub(reply.value_bytes()) else { break };
         bytes_left = rest;
         replies.push(reply);
-    }
-
-    for operation in &commands[replies.len()..] {
-        keys.frontend.service().refund_read(&operation.key);
     }
     replies
 }

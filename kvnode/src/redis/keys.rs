@@ -23,7 +23,7 @@ use crate::frontend::response_memory::ResponseMemory;
 use crate::frontend::state::Frontend;
 use crate::replica::sizes::check_key;
 use crate::router::RequestOptions;
-use crate::router::reads::{Item, Items, Omit, Part, Read};
+use crate::router::reads::{Charge, Item, Items, Omit, Part, Read};
 use crate::rpc::error::RequestError;
 use crate::rpc::excerpt::Wanted;
 use crate::runtime::memory::Permit;
@@ -181,7 +181,8 @@ impl<'a> Keys<'a> {
                 Some(record) => record,
                 // The key must wait, and the list has counted it against the rate limits.
                 None => {
-                    let alone = Read { part: part(), is_limited: false, ..Read::of([key.clone()]) };
+                    let alone =
+                        Read { part: part(), charge: Charge::Nothing, ..Read::of([key.clone()]) };
                     self.read_list(alone).await?.only_record().value
                 }
             };

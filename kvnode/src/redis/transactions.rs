@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use kvredis::access::KeyUse;
 use kvredis::call::ScriptCall;
 use kvredis::multi::CrossTag;
 use kvredis::script::no_script;
@@ -48,17 +49,9 @@ impl<'a> Transactions<'a> {
 
     /// Counts the keys of calls against the rate limits.
     pub fn admit<'c>(self, calls: impl Iterator<Item = &'c Call>) -> Result<(), Reply> {
-        let uses = calls.flat_map(|call| {
-            call.key_uses().into_iter().flat_map(|used| {
-                // A script's use of its keys is not known in advance.
-                let is_script = !used.reads && !used.writes;
-                let read = (used.reads || is_script).then_some(Access::Read);
-                let write = (used.writes || (is_script && call.writes())).then_some(Access::Write);
-                read.into_iter().chain(write).map(|of| (&used.key[..], of))
-            })
-        });
-        let admitted = self.server.transactions.admit(&uses.collect::<Vec<_>>());
-        admitted.map_err(|error| request_error_reply(&self.server.frontend, error))
+        let accesses: Vec<_> = calls.flat_map(accesses_of).collect();
+        let admitted = self.server.transactions.limiter().admit(accesses.iter().copied());
+        admitted.map_err(|error| request_error_reply(&self.server.frontend, error.into()))
     }
 
     /// Caches the script of an `EVAL`, or turns an `EVALSHA` into an `EVAL`, because the leader may
@@ -156,9 +149,11 @@ impl<'a> Transactions<'a> {
                     return Err(unexpected_result());
                 }
                 Verdict::NeedsAnchor(key) => {
+                    let accesses = [Access::Read, Access::Write].map(|access| (&key[..], access));
                     service
-                        .admit(&[(&key, Access::Read), (&key, Access::Write)])
-                        .map_err(failed)?;
+                        .limiter()
+                        .admit(accesses.into_iter())
+                        .map_err(|it| failed(it.into()))?;
                     transaction.anchor = Some(key);
                     verdict = service.transact(transaction.clone(), options, self.ticket).await;
                     continue;
@@ -198,4 +193,22 @@ impl<'a> Transactions<'a> {
             }
         }
     }
+}
+
+/// Returns what a call counts against the rate limits.
+pub fn accesses_of(call: &Call) -> impl Iterator<Item = (&[u8], Access)> {
+    call.key_uses().into_iter().flat_map(move |used| {
+        // A script's use of its keys is not known in advance.
+        let is_script = !used.reads && !used.writes;
+        let reads = used.reads || is_script;
+        let writes = used.writes || (is_script && call.writes());
+        accesses_of_key(KeyUse { reads, writes, ..used })
+    })
+}
+
+pub fn accesses_of_key(used: KeyUse<'_>) -> impl Iterator<Item = (&[u8], Access)> {
+    let read = used.reads.then_some(Access::Read);
+    let write = used.writes.then_some(Access::Write);
+    let key: &[u8] = used.key;
+    read.into_iter().chain(write).map(move |access| (key, access))
 }

@@ -45,8 +45,18 @@ pub struct Read {
     pub with_values: bool,
     /// Where a read of several keys reserves memory for large values.
     pub response: Option<Arc<dyn ResponseBuffer>>,
-    /// Whether rate limits apply.
-    pub is_limited: bool,
+    pub charge: Charge,
+}
+
+/// How a read counts against the rate limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Charge {
+    /// As one request, whose keys may overdraw a limit.
+    Request,
+    /// As independent reads. The list fails unless each has a token, and they must then run alone.
+    Group,
+    /// No limit applies, or the caller has taken the tokens.
+    Nothing,
 }
 
 /// Which keys a read may omit, instead of waiting for them or failing.
@@ -82,7 +92,7 @@ impl Read {
             omit: Omit::Nothing,
             with_values: true,
             response: None,
-            is_limited: true,
+            charge: Charge::Request,
         }
     }
 }

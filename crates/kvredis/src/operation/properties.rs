@@ -30,7 +30,8 @@ impl Operation {
     }
 
     /// Returns whether the operation can create its key or enlarge its value.
-    pub(crate) fn can_add_data(&self) -> bool {
+    #[must_use]
+    pub fn can_add_data(&self) -> bool {
         match &self.kind {
             OperationKind::Put { .. }
             | OperationKind::PutIfEqual { .. }

@@ -11,7 +11,7 @@ use kvcore::routing::writes::{WriteRequest, Writer};
 use crate::admission::Ticket;
 use crate::frontend::auth::Caller;
 use crate::http::server::app::App;
-use crate::router::reads::Read;
+use crate::router::reads::{Charge, Read};
 use crate::router::{RequestOptions, Served};
 use crate::rpc::error::RequestError;
 
@@ -28,7 +28,7 @@ pub async fn read(
     options: RequestOptions,
     ticket: &Ticket,
 ) -> Result<Served<Option<Record>>, RequestError> {
-    let read = Read { is_limited: false, ..Read::of([key.clone()]) };
+    let read = Read { charge: Charge::Nothing, ..Read::of([key.clone()]) };
     match app.service().read(read, options, ticket).await {
         Err(RequestError::Closed(_)) => Box::pin(read_closed(app, key, options, ticket)).await,
         served => Ok(served?.only_record()),

@@ -197,12 +197,16 @@ impl Connection {
         let keys = client.keys();
         let has_segments = view.state.level >= Level::PIPELINED_TRANSACTIONS;
 
+        let exceeds_quota = |unit: &Unit| match unit.operation() {
+            Some(operation) => operation.can_add_data() && service.is_over_quota(&operation.key),
+            None => unit.writes() && unit.key_uses().iter().any(|it| service.is_over_quota(it.key)),
+        };
         let candidate = |unit: Unit| {
             let key = unit.key();
             let may_group = (has_segments || matches!(unit, Unit::Key(..)))
                 && check_key(key).is_ok()
                 && client.is_allowed(&keys, &unit)
-                && unit.key_uses().iter().all(|used| service.may_group(used.key))
+                && !exceeds_quota(&unit)
                 && !service.is_failing(key);
 
             let partition = view.ring.partition_of(key);

@@ -23,7 +23,7 @@ use crate::http::kv::bypass;
 use crate::http::kv::operations::{failure, op_result, read_result, request_problem};
 use crate::http::server::app::App;
 use crate::router::RequestOptions;
-use crate::router::reads::{Items, Omit, Read};
+use crate::router::reads::{Charge, Items, Omit, Read};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock::halfway_to;
 use crate::runtime::memory::Permit;
@@ -140,7 +140,7 @@ impl<'a> Calls<'a> {
         let service = self.app.service();
         let is_limited = !matches!(self.writer, Writer::Admin);
         let read = Read {
-            is_limited,
+            charge: if is_limited { Charge::Group } else { Charge::Nothing },
             omit: Omit::Unavailable,
             response: Some(self.response.transit()),
             ..Read::of(keys.iter().cloned())

@@ -104,8 +104,9 @@ fn split(calls: &Calls<'_>, writes: Vec<Write>) -> Vec<Part> {
         let part = parts.entry(partition).or_default();
         part.count += operations.len();
 
-        let may_group = operations.len() == 1 && service.may_group(&key);
         let first = &operations[0].write;
+        let exceeds_quota = first.can_add_data() && service.is_over_quota(&key);
+        let may_group = operations.len() == 1 && !exceeds_quota;
         if may_group && first.action == Action::Read {
             part.grouped_reads.extend(operations);
         } else if may_group && part.can_group(first) {
