@@ -16,9 +16,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvcore::partition::{Action, Command, Condition, IdempotencyKey, Lifetime, Write, WriteResult};
+use kvcore::routing::writes::{Mode, WriteRequest};
 use kvcore::stamp::Stamp;
 use kvcore::{Event, GroupId, Time, Version};
 
+use super::fixtures::encode;
 use super::journal;
 use super::profile::{MICROS, MILLIS, SECONDS};
 use super::world::{Read, Requester, SimEvent, World};
@@ -323,39 +325,35 @@ impl World {
         let key = self.keys[request.key].bytes.clone();
         let value = request.value.clone();
         let (action, condition) = match request.operation {
-            ClientOperation::Put(condition)
-                if !has_idempotency_key && lifetime == Lifetime::Unlimited =>
-            {
-                return Some(Command::Put { key, value, content_type: None, condition });
-            }
             ClientOperation::Put(condition) => {
                 (Action::Put { value, content_type: None, lifetime }, condition)
             }
-            ClientOperation::Delete(condition) => return Some(Command::Delete { key, condition }),
+            ClientOperation::Delete(condition) => (Action::Delete, condition),
             ClientOperation::Touch => (Action::Touch { lifetime }, Condition::Always),
             ClientOperation::Append { must_fail } => {
                 let idempotency_key = self.idempotency_key_of(node, attempt)?;
-                return Some(journal::append_command(&key, &value, &idempotency_key, must_fail));
+                let append = journal::append(&key, &value, &idempotency_key, must_fail);
+                return Some(encode(append));
             }
             ClientOperation::Read => return None,
         };
 
-        let idempotency_key = self.idempotency_key_of(node, attempt)?;
-        let write = Write {
-            key,
-            action,
-            condition,
-            idempotency_key: has_idempotency_key.then_some(idempotency_key),
-        };
+        let write = Write { key, action, condition, idempotency_key: None };
+        if write.is_plain() && !has_idempotency_key {
+            return Some(encode(WriteRequest::one(write)));
+        }
 
+        let idempotency_key = self.idempotency_key_of(node, attempt)?;
+        let write =
+            Write { idempotency_key: has_idempotency_key.then_some(idempotency_key), ..write };
         if attempt.request.is_multiple_of(2) {
-            return Some(Command::Write(write));
+            return Some(encode(WriteRequest::one(write)));
         }
 
         let action = Action::Delete;
         let condition = Condition::Version(Version(u64::MAX));
         let rejected = Write { key: write.key.clone(), action, condition, idempotency_key: None };
-        Some(Command::Series(vec![rejected, write]))
+        Some(encode(WriteRequest::new(Mode::Independent, vec![rejected, write])))
     }
 
     /// Builds the idempotency key of a request. Returns `None` if the node has no view yet.

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvcore::cluster::{ClusterSettings, ClusterState, Registration};
 use kvcore::decisions::bootstrap::{self, BootstrapOptions, Candidate};
+use kvcore::partition::Command;
+use kvcore::routing::writes::{Encoding, WriteRequest};
 use kvcore::{ClusterId, GroupId, Level, ReplicaId};
 use placement::{
     NodeId, NodeName, PartitionBits, PartitionId, ReplicationFactor, TokenPolicy, Weight, Zone,
@@ -17,6 +19,14 @@ use super::wall_clocks::ring_age_ms;
 
 /// Makes a key so long that its idempotency records are stored under its hash.
 const LONG_SUFFIX: &str = "/a-suffix-that-is-longer-than-a-hash";
+
+/// Encodes a client's write as a node does. The feature level matters only for an admin.
+pub(super) fn encode(request: WriteRequest) -> Command {
+    match request.encode(Level::NEWEST) {
+        Encoding::Command(command) => command,
+        Encoding::Transaction(transaction) => unreachable!("{transaction:?} is no command"),
+    }
+}
 
 /// A key that clients use.
 #[derive(Clone, Debug)]

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use kvcore::GroupId;
-use kvcore::partition::{Action, Command, Condition, IdempotencyKey, Lifetime, Write, WriteResult};
+use kvcore::partition::{Action, Condition, IdempotencyKey, Lifetime, Write, WriteResult};
+use kvcore::routing::writes::{Mode, WriteRequest};
 
 use super::clients::{ClientOperation, Request, Response};
 use super::report::Violation;
@@ -16,12 +17,12 @@ const BYTES_MAX: u32 = 1 << 20;
 
 /// Builds the atomic batch that appends an entry. With `must_fail`, the batch includes a condition
 /// that is false.
-pub fn append_command(
+pub fn append(
     tag: &[u8],
     entry: &Bytes,
     idempotency_key: &IdempotencyKey,
     must_fail: bool,
-) -> Command {
+) -> WriteRequest {
     let append =
         Action::Append { value: entry.clone(), content_type: None, value_bytes_max: BYTES_MAX };
     let count = Action::Increment { by: 1, lifetime: Lifetime::Unlimited };
@@ -39,7 +40,8 @@ pub fn append_command(
         condition,
         idempotency_key: Some(IdempotencyKey { position, ..idempotency_key.clone() }),
     };
-    Command::Batch((0..).zip(actions).map(write).collect())
+    let writes: Vec<_> = (0..).zip(actions).map(write).collect();
+    WriteRequest::new(Mode::Atomic, writes)
 }
 
 /// Returns the position of the appended entry, from the results of its batch.

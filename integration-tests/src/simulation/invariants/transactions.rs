@@ -24,8 +24,8 @@ use kvcore::partition::transaction::{
     Commit, CutId, Decision, Ticket, TransactionCommand, TransactionId, TransactionOutcome, Verdict,
 };
 use kvcore::partition::{
-    ClockOffset, Command, PartitionState, Record, RecordMap, StoredResult, Write, WriteOutcome,
-    WriteResult,
+    Action, ClockOffset, Command, Lifetime, PartitionState, Record, RecordMap, SingleOutcome,
+    Write, WriteOutcome, WriteResult,
 };
 use placement::PartitionId;
 
@@ -219,22 +219,19 @@ impl TransactionOracle {
         }
         // A key that has expired under the replaced locks is absent for this command.
         self.note_time(partition, state.clock_ms, now);
+        if let (Command::Transaction(step), WriteOutcome::Transaction(outcome)) = (command, outcome)
+        {
+            self.note_step(step, outcome, applied)?;
+        }
         let mut write_result = None;
-        match (command, outcome) {
-            (Command::Transaction(step), WriteOutcome::Transaction(outcome)) => {
-                self.note_step(step, outcome, applied)?;
-            }
-            (
-                Command::Write(write),
-                WriteOutcome::Completed { stored_result: StoredResult::Single(result), .. },
-            ) => {
-                let writes = std::slice::from_ref(write);
-                let expected =
-                    self.store.execute(writes, |_, ttl_ms| state.clock_ms + ttl_ms, now).remove(0);
-                self.writes.push((now, write.clone(), result.clone()));
-                write_result = Some((expected, result));
-            }
-            _ => {}
+        if let Some(write) = single_write(command)
+            && let Some(SingleOutcome::Completed { result, .. }) = outcome.as_single()
+        {
+            let writes = std::slice::from_ref(&write);
+            let expected =
+                self.store.execute(writes, |_, ttl_ms| state.clock_ms + ttl_ms, now).remove(0);
+            self.writes.push((now, write, result.clone()));
+            write_result = Some((expected, result));
         }
         i18_locks_match_intents(partition, state, rows)?;
         self.i18_locked_records_never_change(applied)?;
@@ -486,4 +483,17 @@ impl TransactionOracle {
 
 fn is_read_only(writes: &[Write]) -> bool {
     !writes.iter().any(|write| write.action.changes_key())
+}
+
+/// Returns the operation of a command that encodes exactly one.
+fn single_write(command: &Command) -> Option<Write> {
+    let (key, action, condition) = match command.clone() {
+        Command::Write(write) => return Some(write),
+        Command::Put { key, value, content_type, condition } => {
+            (key, Action::Put { value, content_type, lifetime: Lifetime::Unlimited }, condition)
+        }
+        Command::Delete { key, condition } => (key, Action::Delete, condition),
+        _ => return None,
+    };
+    Some(Write { key, action, condition, idempotency_key: None })
 }

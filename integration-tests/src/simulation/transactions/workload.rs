@@ -9,22 +9,24 @@ use futures_util::future::try_join_all;
 use kvcore::GroupId;
 use kvcore::partition::transaction::{CutId, Failure};
 use kvcore::partition::{
-    Action, Command, Condition, IdempotencyKey, Lifetime, Patch, StoredResult, Write, WriteOutcome,
+    Action, Condition, IdempotencyKey, Lifetime, Patch, SingleOutcome, Write, WriteOutcome,
     WriteResult,
 };
 use kvcore::routing::RequestOptions;
 use kvcore::routing::reads::read_as_follower;
+use kvcore::routing::writes::{Encoding, Mode, WriteRequest};
 use kvcore::stamp::Stamp;
 use kvcore::transaction::cut::HOLD_TIMEOUT;
 use kvcore::transaction::driver::{self, Allowance, Cluster, ListMode, ListRead, cleanup};
 use kvcore::transaction::reads::KeyRequest;
+use kvcore::transaction::runtime::Runtime;
 use kvcore::transaction::{Outcome, StepError, Transaction};
 use placement::PartitionId;
 
 use super::cluster::Error;
 use super::router::{Call, Served};
 use super::tasks::Task;
-use crate::simulation::fixtures::partition_of;
+use crate::simulation::fixtures::{encode, partition_of};
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::world::{SimEvent, World};
 
@@ -203,7 +205,7 @@ impl World {
 
         self.spawn(node, async move |task| {
             task.sleep(delay).await;
-            let call = Call::Write(Command::Series(writes));
+            let call = Call::Write(encode(WriteRequest::new(Mode::Independent, writes)));
             let served = task.route(partition, call, task.after(REQUEST_TIMEOUT)).await;
             task.check(move |world| {
                 for (index, request) in requests.into_iter().enumerate() {
@@ -380,7 +382,7 @@ impl Task {
         let partition = partition_of(&self.initial_state, &operation.writes()[0].key);
         let read = |record| Outcome::Committed(vec![WriteResult::Read(record)]);
         let call = match operation {
-            Operation::Transaction { writes, has_idempotency_key } => {
+            Operation::Transaction { mut writes, has_idempotency_key } => {
                 let idempotency_key = IdempotencyKey {
                     text: format!("t{request}"),
                     position: IdempotencyKey::WHOLE_BATCH,
@@ -390,8 +392,12 @@ impl Task {
                     hashes_long_key: true,
                     valid_until_ms: None,
                 };
-                let idempotency_key = has_idempotency_key.then(|| idempotency_key.for_batch());
-                let transaction = Transaction { writes, idempotency_key };
+                writes[0].idempotency_key =
+                    has_idempotency_key.then(|| idempotency_key.for_batch());
+                let encoding = WriteRequest::new(Mode::Transaction, writes).encode(self.level());
+                let Encoding::Transaction(transaction) = encoding else {
+                    unreachable!("a transaction is never encoded as a command")
+                };
                 let allowance = Allowance { stamp, ..deadline.into() };
                 let outcome = driver::execute(self, transaction, None, &allowance).await;
                 return outcome.unwrap_or(Outcome::NotApplied(partition));
@@ -416,7 +422,7 @@ impl Task {
                 let outcome = first.map(|result| Outcome::Committed(vec![result]));
                 return outcome.unwrap_or(Outcome::NotApplied(partition));
             }
-            Operation::Write(write) => Call::Write(Command::Write(write)),
+            Operation::Write(write) => Call::Write(encode(WriteRequest::one(write))),
             Operation::Get(key) => {
                 let record =
                     self.read(partition, key, RequestOptions { direct: false, deadline }).await;
@@ -437,13 +443,14 @@ impl Task {
 fn outcome_of(partition: PartitionId, served: Result<Served, Error>) -> Outcome {
     match served {
         Ok(Served::Get(record)) => Outcome::Committed(vec![WriteResult::Read(record)]),
-        Ok(Served::Write(WriteOutcome::Completed {
-            stored_result: StoredResult::Single(result),
-            ..
-        })) => match result.is_success() {
-            true => Outcome::Committed(vec![result]),
-            false => Outcome::Failed(Failure { position: 0, result }),
-        },
+        Ok(Served::Write(outcome))
+            if let Some(SingleOutcome::Completed { result, .. }) = outcome.as_single() =>
+        {
+            match result.is_success() {
+                true => Outcome::Committed(vec![result]),
+                false => Outcome::Failed(Failure { position: 0, result }),
+            }
+        }
         Err(Error(StepError::Unknown)) => Outcome::Unknown,
         Ok(Served::Write(WriteOutcome::ReadOnly { .. })) | Err(_) => Outcome::NotApplied(partition),
         Ok(other) => unreachable!("a single-key request has returned {other:?}"),
