@@ -50,6 +50,8 @@ use lag::{Lag, UP_TO_DATE_AGE_MAX};
 
 /// How often the freshness of a lagging watch is checked.
 const FRESHNESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// From this feature level, nodes enforce the stamps of writes, and retry no restore themselves.
+const ORDERED_RESTORES_LEVEL: u8 = 19;
 
 /// The source or destination cluster of a mirror.
 #[derive(Clone, Debug)]
@@ -58,6 +60,8 @@ pub struct Side {
     name: String,
     source: Source,
     partitions: usize,
+    /// Whether the cluster supports [`Client::restore_in_order`].
+    restores_in_order: bool,
 }
 
 impl Side {
@@ -67,7 +71,11 @@ impl Side {
         // A cutover that is resumed finds its source retired.
         source.client = source.client.bypassing_closure();
         let source = source.pin().await?;
-        Ok(Self { name: name.to_owned(), partitions: source.partitions().await?.len(), source })
+
+        let partitions = source.partitions().await?.len();
+        let level = source.client.status().await?.feature_level;
+        let restores_in_order = level >= ORDERED_RESTORES_LEVEL;
+        Ok(Self { name: name.to_owned(), source, partitions, restores_in_order })
     }
 
     fn client(&self) -> &Client {

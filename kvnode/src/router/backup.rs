@@ -237,7 +237,7 @@ impl Router {
 
     /// Writes the records of a backup to their partitions in this cluster, with versions higher
     /// than `above`. If `records` is empty, raises the version of every partition instead.
-    /// Idempotent.
+    /// The client may repeat the call.
     ///
     /// # Errors
     /// After an error, some of the records may have been written.

@@ -1,10 +1,10 @@
-//! Copies individual keys with their current values.
+//! Copies individual keys with their current values, and writes to the destination.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use backup_format::Position;
+use backup_format::{Item, Position};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, TryStreamExt};
 use kvapi::batch::{BatchOp, BatchRequest, OpKind, OpResult, TtlField};
@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use super::changes::Changes;
 use super::keys::Keys;
 use super::{Mirror, Side};
+use crate::restore::encode_records;
 use crate::{Error, Observer};
 
 /// Number of keys that are read in one request.
@@ -67,6 +68,24 @@ impl Mirror {
     pub(super) async fn write(&self, ops: Vec<BatchOp>) -> Result<(), Error> {
         self.has_written.fetch_or(!ops.is_empty(), Ordering::SeqCst);
         let write = || async { Ok(bulk::execute(&self.writer(), ops.clone()).await?) };
+        with_retries(&self.to, self.observer.as_ref(), write).await
+    }
+
+    /// Like [`Mirror::write`], for records of one partition of the destination. They are stored as a
+    /// restore stores them, which costs a fraction of a batch.
+    pub(super) async fn write_records(&self, mut records: Vec<Item>) -> Result<(), Error> {
+        if !self.to.restores_in_order {
+            return self.write(records.iter().map(put_record).collect()).await;
+        }
+
+        // Position order is random to RocksDB.
+        records.sort_unstable_by(|one, other| one.key().cmp(other.key()));
+        let Some(first) = records.first() else { return Ok(()) };
+        let body = encode_records(&records);
+
+        self.has_written.store(true, Ordering::SeqCst);
+        let write =
+            || async { Ok(self.writer().restore_in_order(first.key(), body.clone()).await?) };
         with_retries(&self.to, self.observer.as_ref(), write).await
     }
 
@@ -152,8 +171,18 @@ fn put(key: &[u8], found: OpResult) -> BatchOp {
     BatchOp { value_b64, content_type, ttl, ..bulk::op(OpKind::Put, key) }
 }
 
+fn put_record(item: &Item) -> BatchOp {
+    let content = item.content().expect("a cluster returns only existing keys");
+    BatchOp {
+        value_b64: Some(encode_key64(content.value)),
+        content_type: content.content_type.map(str::to_owned),
+        ttl: ttl_until(content.expires_at_ms),
+        ..bulk::op(OpKind::Put, item.key())
+    }
+}
+
 /// Converts an expiry time to the `ttl` field of an operation.
-pub fn ttl_until(expires_at_ms: Option<u64>) -> Option<TtlField> {
+fn ttl_until(expires_at_ms: Option<u64>) -> Option<TtlField> {
     expires_at_ms.map(|at_ms| TtlField::Text(Ttl::Until(at_ms).to_string()))
 }
 

@@ -9,14 +9,29 @@ use std::iter::Peekable;
 use backup_format::{Item, Range, Sorted};
 use kvapi::batch::{BATCH_OPS_MAX, BatchOp, OpKind};
 use kvapi::bulk;
-use kvapi::paths::encode_key64;
 use placement::PartitionId;
 use tokio::task::coop::consume_budget;
 
-use super::copy::{WRITE_BATCH_BYTES, ttl_until};
+use super::copy::WRITE_BATCH_BYTES;
 use super::{Side, marker};
 use crate::Error;
 use crate::source::{TempShare, temp_read_error};
+
+/// Small records are written in groups of this many, so that a request ends well before its deadline.
+const RECORDS_MAX: usize = 8000;
+
+/// The next differences in a range.
+pub struct Writes {
+    /// The records that the destination lacks, or has with other contents.
+    pub records: Vec<Item>,
+    pub deletes: Vec<BatchOp>,
+}
+
+impl Writes {
+    pub fn is_empty(&self) -> bool {
+        self.records.is_empty() && self.deletes.is_empty()
+    }
+}
 
 /// One sorted partition of each cluster. Their temporary files count toward one share.
 pub struct Pair<'a> {
@@ -54,10 +69,14 @@ impl<'a> Pair<'a> {
     }
 
     /// Returns the next batch of writes for a loaded range. It is empty at the end of the range.
-    pub async fn next_writes(&mut self, range: Range) -> Result<Vec<BatchOp>, Error> {
-        let mut ops = Vec::new();
+    pub async fn next_writes(&mut self, range: Range) -> Result<Writes, Error> {
+        let mut records = Vec::new();
+        let mut deletes = Vec::new();
         let mut bytes = 0;
-        while bytes < WRITE_BATCH_BYTES && ops.len() < BATCH_OPS_MAX {
+        while bytes < WRITE_BATCH_BYTES
+            && records.len() < RECORDS_MAX
+            && deletes.len() < BATCH_OPS_MAX
+        {
             let wanted = self.source.peek(range).await?;
             let present = self.destination.peek(range).await?;
             let order = match (wanted, present) {
@@ -70,11 +89,11 @@ impl<'a> Pair<'a> {
             match (wanted, present) {
                 (Some(wanted), _) if order.is_le() && present != Some(wanted) => {
                     bytes += wanted.as_bytes().len();
-                    ops.push(put(wanted));
+                    records.push(wanted.detached());
                 }
                 (_, Some(present)) if order.is_gt() => {
                     bytes += present.key().len();
-                    ops.push(bulk::op(OpKind::Delete, present.key()));
+                    deletes.push(bulk::op(OpKind::Delete, present.key()));
                 }
                 _ => {}
             }
@@ -86,7 +105,7 @@ impl<'a> Pair<'a> {
                 self.destination.skip();
             }
         }
-        Ok(ops)
+        Ok(Writes { records, deletes })
     }
 }
 
@@ -142,15 +161,5 @@ impl Records<'_> {
         if let Some(loaded) = &mut self.loaded {
             loaded.sorted.next();
         }
-    }
-}
-
-fn put(item: &Item) -> BatchOp {
-    let content = item.content().expect("a cluster returns only existing keys");
-    BatchOp {
-        value_b64: Some(encode_key64(content.value)),
-        content_type: content.content_type.map(str::to_owned),
-        ttl: ttl_until(content.expires_at_ms),
-        ..bulk::op(OpKind::Put, item.key())
     }
 }

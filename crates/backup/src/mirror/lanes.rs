@@ -8,14 +8,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use backup_format::Range;
-use kvapi::batch::OpKind;
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::Mirror;
 use super::changes::Changes;
-use super::differences::Pair;
+use super::differences::{Pair, Writes};
 use super::keys::Keys;
 use crate::Error;
 use crate::source::{TempShare, TempSpace};
@@ -130,19 +129,21 @@ impl Shared {
     async fn compare_range(&self, pair: &mut Pair<'_>, range: Range) -> Result<(), Error> {
         pair.load(range).await?;
 
-        let mut ops = pair.next_writes(range).await?;
-        while !ops.is_empty() {
-            if ops.iter().any(|op| op.op == OpKind::Delete) {
+        let mut writes = pair.next_writes(range).await?;
+        while !writes.is_empty() {
+            let Writes { records, deletes } = writes;
+            if !deletes.is_empty() {
                 self.mirror.check_discards([range.start()]).await?;
             }
 
             let write = async {
                 let _writing = self.writes.read().await;
-                self.mirror.write(ops).await
+                self.mirror.write(deletes).await?;
+                self.mirror.write_records(records).await
             };
             let (written, next) = tokio::join!(write, pair.next_writes(range));
             written?;
-            ops = next?;
+            writes = next?;
         }
         Ok(())
     }

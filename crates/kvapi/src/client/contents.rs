@@ -2,10 +2,10 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 use http::header::CONTENT_TYPE;
-use http::{HeaderMap, HeaderValue, Method, Request};
+use http::{HeaderMap, HeaderValue, Method, Request, Response};
 use http_body_util::Full;
 
-use super::call::{Call, Effect, Target};
+use super::call::{Call, EarlierUnknown, Effect, Target};
 use super::operations::uri;
 use super::{Client, ClientError, Download};
 use crate::changes::{CHANGES_PATH, ChangesRequest};
@@ -138,7 +138,7 @@ impl Client {
     /// # Errors
     /// Fails like any other call.
     pub async fn restore(&self, above: u64, records: Bytes) -> Result<(), ClientError> {
-        self.restore_at(Target::Any, above, records).await
+        self.restore_at(Target::Any, above, records).await.map(drop)
     }
 
     /// Like [`Client::restore`], but sends the records to the leader for `key`. Records of that
@@ -152,7 +152,23 @@ impl Client {
         above: u64,
         records: Bytes,
     ) -> Result<(), ClientError> {
-        self.restore_at(Target::Key(placement::key_hash(key)), above, records).await
+        self.restore_at(Target::Key(placement::key_hash(key)), above, records).await.map(drop)
+    }
+
+    /// Like [`Client::restore_near`], but the records cannot overwrite a write that follows this call.
+    /// They must all be in the partition of `key`, and the cluster must be at feature level 19.
+    ///
+    /// Records have no idempotency keys. So after an attempt with an unknown outcome, the call takes
+    /// twice the deadline longer, until the stamp of that attempt has expired.
+    ///
+    /// # Errors
+    /// Fails like any other call.
+    pub async fn restore_in_order(&self, key: &[u8], records: Bytes) -> Result<(), ClientError> {
+        let response = self.restore_at(Target::Key(placement::key_hash(key)), 0, records).await?;
+        if response.extensions().get::<EarlierUnknown>().is_some() {
+            tokio::time::sleep(self.deadline().saturating_mul(2)).await;
+        }
+        Ok(())
     }
 
     async fn restore_at(
@@ -160,7 +176,7 @@ impl Client {
         target: Target,
         above: u64,
         records: Bytes,
-    ) -> Result<(), ClientError> {
+    ) -> Result<Response<Bytes>, ClientError> {
         let call = Call {
             method: Method::PUT,
             uri: uri(&format!("{CONTENTS_PATH}?above={above}"))?,
@@ -171,7 +187,7 @@ impl Client {
             learns_leader: false,
             avoided: Vec::new(),
         };
-        self.call_stamped(&call).await.map(drop)
+        self.call_stamped(&call).await
     }
 }
 

@@ -204,14 +204,12 @@ impl Command {
         if let Self::Transaction(step) = self {
             return step.is_idempotent();
         }
+        // A late attempt could overwrite a newer write, so the client must know of each retry.
+        if let Self::Restore { records, above: _ } = self {
+            return records.is_empty();
+        }
         self.is_deduplicated()
-            || matches!(
-                self,
-                Self::Restore { .. }
-                    | Self::SetReadOnly { .. }
-                    | Self::SetClosure(_)
-                    | Self::StopRecording
-            )
+            || matches!(self, Self::SetReadOnly { .. } | Self::SetClosure(_) | Self::StopRecording)
     }
 
     /// Returns whether idempotency keys cover all the command's writes.
