@@ -33,9 +33,6 @@ pub(super) const SCANS_MAX: usize = 32;
 pub(super) const LARGE_SCANS_MAX: usize = 2;
 /// A scan may hold this much even if the pool is full.
 const SMALL_SCAN_BYTES: usize = 128 << 10;
-/// The most that a large scan fetches from several partitions concurrently, assuming that each
-/// returns a value of the maximum size.
-const LARGE_FETCH_BYTES_MAX: usize = 16 << 20;
 /// Maximum concurrent scans that may wait for unavailable partitions.
 const WAITING_SCANS_MAX: usize = SCANS_MAX / 4;
 
@@ -76,13 +73,6 @@ impl Leaders for Scan<'_> {
 
     fn partition_of(&self, key: &[u8]) -> Result<PartitionId, RequestError> {
         self.router.partition_of(key)
-    }
-
-    fn concurrency_max(&self, range: &KeyRange) -> usize {
-        match self.is_large && !range.keys_only {
-            true => LARGE_FETCH_BYTES_MAX / self.router.store.value_bytes_max.max(1),
-            false => usize::MAX,
-        }
     }
 
     fn fetch(

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::KeyRange;
+use super::{KeyRange, ScanResult};
 use crate::partition::{Record, RecordError};
 
 /// A page of a scan.
@@ -13,10 +13,20 @@ pub struct KeyPage {
     pub more: bool,
 }
 
-/// A page under construction.
+impl KeyPage {
+    pub(super) fn decode(page: ScanResult) -> Result<Self, RecordError> {
+        let mut records = Vec::with_capacity(page.records.len());
+        for (key, record) in page.records {
+            records.push((key, Record::decode(record)?));
+        }
+        Ok(Self { records, more: page.more })
+    }
+}
+
+/// A page under construction. Its records are encoded.
 #[derive(Debug)]
 pub(super) struct PageBuilder {
-    records: Vec<(Bytes, Record)>,
+    records: Vec<(Bytes, Bytes)>,
     keys_left: u32,
     bytes_left: u32,
     /// Whether a record did not fit.
@@ -41,23 +51,34 @@ impl PageBuilder {
 
     /// Adds a record. A record that does not fit ends the page, except that the first record is
     /// always added.
-    pub fn add(&mut self, key: Bytes, record: Bytes) -> Result<(), RecordError> {
+    pub fn add(&mut self, key: Bytes, record: Bytes) {
         assert!(!self.is_full(), "a key after a full page would hide the keys that it skips");
 
         let bytes = u32::try_from(key.len() + record.len()).unwrap_or(u32::MAX);
         if bytes > self.bytes_left && !self.records.is_empty() {
             self.is_truncated = true;
-            return Ok(());
+            return;
         }
-        let record = Record::decode(record)?;
         self.records.push((key, record));
         self.keys_left -= 1;
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
-        Ok(())
     }
 
-    pub fn finish(self, more: bool) -> KeyPage {
-        KeyPage { records: self.records, more: more || self.is_truncated }
+    /// Adds the records that fit. If `found` lacks some keys, the page ends with it.
+    pub fn extend(&mut self, found: ScanResult) {
+        for (key, record) in found.records {
+            if self.is_full() {
+                self.is_truncated = true;
+                return;
+            }
+            self.add(key, record);
+        }
+        self.is_truncated |= found.more;
+    }
+
+    pub fn finish(self, more: bool) -> ScanResult {
+        let more = more || self.is_truncated;
+        ScanResult { records: self.records, more, ..ScanResult::default() }
     }
 }
 
@@ -75,15 +96,15 @@ mod tests {
             Record { version, expires_at_ms: None, content_type: None, value }.encode()
         };
         let mut page = PageBuilder::new(&range);
-        page.add("a".into(), record(900)).unwrap();
+        page.add("a".into(), record(900));
         assert!(!page.is_full());
-        page.add("b".into(), record(900)).unwrap();
+        page.add("b".into(), record(900));
         assert!(page.is_full());
         let page = page.finish(false);
         assert_eq!((page.records.len(), page.more), (1, true));
 
         let mut page = PageBuilder::new(&range);
-        page.add("long".into(), record(5000)).unwrap();
+        page.add("long".into(), record(5000));
         let page = page.finish(false);
         assert_eq!((page.records.len(), page.more), (1, false));
     }

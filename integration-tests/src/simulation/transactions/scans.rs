@@ -37,10 +37,6 @@ impl Leaders for Scan<'_> {
         Ok(partition_of(&self.task.initial_state, key))
     }
 
-    fn concurrency_max(&self, _: &KeyRange) -> usize {
-        usize::MAX
-    }
-
     async fn fetch(
         &self,
         partitions: Vec<PartitionId>,
