@@ -39,6 +39,8 @@ const PARTITION_EVENTS_MAX: usize = 1000;
 const EVENTS_PER_STEP: usize = 50;
 /// Memory of an event, excluding its key.
 const EVENT_BYTES: usize = 64;
+/// An event that a request does not want counts as this many bytes, which bounds the time of a page.
+const SKIPPED_EVENT_BYTES: usize = 4;
 /// Maximum concurrent page reads, for this node and its peers. Together they use an eighth of the
 /// watch pool.
 const PAGES_MAX: usize = 4;
@@ -382,9 +384,12 @@ fn read_partition(
         is_complete = step.len() < EVENTS_PER_STEP;
         through = step.last().map_or(through, |last| last.version);
 
+        let read = step.len();
         step.retain(|event| prefixes.is_none_or(|prefixes| prefixes.matches(event)));
-        *bytes_left =
-            bytes_left.saturating_sub(step.iter().map(|it| EVENT_BYTES + it.key.len()).sum());
+
+        let bytes: usize = step.iter().map(|it| EVENT_BYTES + it.key.len()).sum();
+        let skipped_bytes = (read - step.len()) * SKIPPED_EVENT_BYTES;
+        *bytes_left = bytes_left.saturating_sub(bytes + skipped_bytes);
         events.extend(step);
     }
     if is_complete {

@@ -22,19 +22,22 @@ pub(super) async fn read_page(
     }
     let _slot = shared.page_reads.acquire(source.node).await;
 
-    // The origins may have changed during the wait.
-    let cursors = shared.state().feeds.cursors(&watcher.queue(), source);
-    if cursors.is_empty() {
-        return source;
+    // During the wait, the origins may have changed, and another watcher may have read the page.
+    let mut request = None;
+    {
+        let state = shared.state();
+        state.trim_queues(&shared.budget);
+        watcher.update(|queue| request = state.feeds.next_read(queue, source, clock::now()));
     }
+    let Some(request) = request else { return source };
 
+    let cursors = request.cursors.clone();
+    let prefixes = request.prefixes.clone();
     let now = Instant::now();
-    let found =
-        shared.router.events(source.node, cursors.clone(), None, now, RESPONSE_MARGIN).await;
+    let found = shared.router.events(request.node, cursors, prefixes, now, RESPONSE_MARGIN).await;
 
     let mut state = shared.state();
     state.trim_queues(&shared.budget);
-    let request = (source.node, &cursors[..]);
     watcher.update(|queue| state.feeds.apply_page(queue, request, found, clock::now()));
     source
 }

@@ -51,12 +51,18 @@ pub(super) struct Token<P: Pool> {
     _charge: P::Permit,
 }
 
+impl Item {
+    /// Returns the memory of the item and its key.
+    pub(super) fn bytes(&self) -> usize {
+        size_of::<Self>() + OVERHEAD_BYTES + self.event.key.len()
+    }
+}
+
 impl<P: Pool> Batch<P> {
     /// Creates a batch. Each partition's events must be in version order.
     pub fn new(mut items: Vec<Item>, queues: &P, now: Time) -> Arc<Self> {
         items.sort_by_key(|item| item.partition);
-        let bytes = |item: &Item| size_of::<Item>() + OVERHEAD_BYTES + item.event.key.len();
-        let charge = queues.charge(OVERHEAD_BYTES + items.iter().map(bytes).sum::<usize>());
+        let charge = queues.charge(OVERHEAD_BYTES + items.iter().map(Item::bytes).sum::<usize>());
         Arc::new(Self { items: items.into(), created_at: now, _charge: charge })
     }
 

@@ -1,7 +1,8 @@
 //! Reads stored events for a watcher that is behind, because it has resumed or was too slow.
 //!
 //! When its queue is empty, the watcher requests a page from each origin. In the queue, the page is
-//! charged and can be dropped, even if the watcher stops reading.
+//! charged and can be dropped, even if the watcher stops reading. The [recent pages](super::pages) serve
+//! other watchers too.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,8 +11,10 @@ use placement::NodeId;
 
 use super::events::{EventCursor, EventsFound};
 use super::feed::Feed;
+use super::pages::{Page, Span};
 use super::queue::Cursor;
 use super::{Feeds, Item, Pool, Queue};
+use crate::partition::Prefixes;
 use crate::{LogIndex, Time, Version};
 
 /// Delay before a failed read is retried.
@@ -23,6 +26,16 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub struct Source {
     pub node: NodeId,
     is_retry: bool,
+}
+
+/// A request for one page of missed events.
+#[derive(Debug)]
+pub struct PageRequest {
+    pub node: NodeId,
+    /// Ordered by partition.
+    pub cursors: Vec<EventCursor>,
+    /// `None` for all keys.
+    pub prefixes: Option<Prefixes>,
 }
 
 impl Source {
@@ -47,24 +60,54 @@ impl<E> Feeds<E> {
         cursors.filter_map(|(id, cursor)| Source::of(cursor, self.feeds.get(id)?)).collect()
     }
 
-    /// Returns the cursors to read from a source, ordered by partition.
-    pub fn cursors<P: Pool>(&self, queue: &Queue<P>, source: Source) -> Vec<EventCursor> {
+    /// Queues the events that the recent pages have for a source's partitions. Returns the request for
+    /// the rest, if that is to be read now.
+    pub fn next_read<P: Pool>(
+        &self,
+        queue: &mut Queue<P>,
+        source: Source,
+        now: Time,
+    ) -> Option<PageRequest> {
+        for page in self.pages.recent(now) {
+            if !page.covers(queue.prefix()) || !self.queue_page(queue, page, Some(source), now) {
+                continue;
+            }
+            self.offer_first_token(queue, now);
+
+            // The watcher continues once it has sent these events.
+            if queue.pools.queues.is_full() {
+                return None;
+            }
+        }
+
         let cursors = queue.cursors.iter().filter_map(|(partition, cursor)| {
             let feed = self.feeds.get(partition)?;
             (Source::of(cursor, feed) == Some(source))
                 .then(|| feed.cursor(cursor.after, LogIndex(0)))
         });
-        cursors.collect()
+        let cursors: Vec<_> = cursors.collect();
+        if cursors.is_empty() {
+            return None;
+        }
+
+        let mut prefixes = match self.pages.is_crowded(now) {
+            true => Prefixes::default(),
+            false => self.poll_prefixes().cloned().unwrap_or_default(),
+        };
+        prefixes.insert(queue.prefix());
+        let prefixes = Some(prefixes).filter(|prefixes| !prefixes.covers(b""));
+        Some(PageRequest { node: source.node, cursors, prefixes })
     }
 
-    /// Queues a page that `source` has returned for the `requested` cursors.
+    /// Queues the page that a node has returned, and keeps it for other watchers.
     pub fn apply_page<P: Pool>(
         &mut self,
         queue: &mut Queue<P>,
-        (source, requested): (NodeId, &[EventCursor]),
+        PageRequest { node: source, cursors: requested, prefixes }: PageRequest,
         found: EventsFound,
         now: Time,
     ) {
+        // The page may be from an earlier history.
         if queue.is_over {
             return;
         }
@@ -84,32 +127,60 @@ impl<E> Feeds<E> {
             }
         }
 
-        let mut items = Vec::new();
-        let mut has_advanced = false;
+        let mut spans = Vec::with_capacity(found.updates.len());
         for update in found.updates {
             let partition = update.partition;
-            let Some(start) = requested_after(partition) else { continue };
-            let Some(feed) = self.feeds.get(&partition) else { continue };
-            let Some((after, through)) =
-                queue.advance(partition, start..=update.through, feed.through)
-            else {
-                continue;
-            };
-
-            has_advanced = true;
+            let Some(after) = requested_after(partition) else { continue };
             let anchor = found.anchors.get(&partition).copied();
-            let events = update.events.into_iter();
-            let events = events.filter(|event| after < event.version && event.version <= through);
-            items.extend(events.map(|event| Item { partition, event, anchor, source }));
+            let items = update.events.into_iter();
+            let items = items.map(|event| Item { partition, event, anchor, source }).collect();
+            spans.push(Span { partition, read: after..=update.through, items });
         }
-        queue.push_own(items, now);
+        let page = Page { prefixes, spans, read_at: now };
 
         // A full page may omit partitions, so only an empty page indicates a failure.
-        if !has_advanced {
-            for EventCursor { partition, .. } in requested {
+        if self.queue_page(queue, &page, None, now) {
+            self.pages.keep(page, queue.prefix());
+        } else {
+            for EventCursor { partition, .. } in &requested {
                 queue.cursors.entry(*partition).and_modify(|cursor| cursor.has_failed = true);
             }
         }
         self.offer_first_token(queue, now);
     }
+
+    /// Advances a watcher's cursors over a page, in all partitions or in those of one source. Returns
+    /// whether any cursor has advanced.
+    fn queue_page<P: Pool>(
+        &self,
+        queue: &mut Queue<P>,
+        page: &Page,
+        source: Option<Source>,
+        now: Time,
+    ) -> bool {
+        let mut items = Vec::new();
+        let mut has_advanced = false;
+        for span in &page.spans {
+            let Some(cursor) = queue.cursors.get(&span.partition) else { continue };
+            let Some(feed) = self.feeds.get(&span.partition) else { continue };
+            if source.is_some() && Source::of(cursor, feed) != source {
+                continue;
+            }
+            let Some((after, through)) =
+                queue.advance(span.partition, span.read.clone(), feed.through)
+            else {
+                continue;
+            };
+
+            has_advanced = true;
+            let is_next =
+                |item: &&Item| after < item.event.version && item.event.version <= through;
+            items.extend(span.items.iter().filter(is_next).cloned());
+        }
+        queue.push_own(items, now);
+        has_advanced
+    }
 }
+
+#[cfg(test)]
+mod tests;

@@ -8,6 +8,7 @@ use placement::{NodeId, PartitionId};
 use super::feed::Feed;
 use super::filter::Filter;
 use super::freshness::Behind;
+use super::pages::Pages;
 use super::{HistoryId, Position, Scope};
 use crate::Time;
 
@@ -23,6 +24,7 @@ pub struct Feeds<E> {
     pub(super) feeds: BTreeMap<PartitionId, Feed<E>>,
     pub(super) filter: Filter,
     pub(super) behind: Behind,
+    pub(super) pages: Pages,
 
     pub(super) last_poll: u64,
     /// When the regular polls end. The shared deadline lets a node's partitions merge into one poll
@@ -38,6 +40,7 @@ impl<E> Default for Feeds<E> {
             feeds: BTreeMap::new(),
             filter: Filter::default(),
             behind: Behind::default(),
+            pages: Pages::default(),
             last_poll: 0,
             wait_until: Time::ZERO,
             next_leader_search: Time::ZERO,
@@ -54,6 +57,7 @@ impl<E> Feeds<E> {
     /// Stops following all partitions. All watches must end.
     pub fn clear(&mut self) {
         self.feeds.clear();
+        self.pages = Pages::default();
     }
 
     /// Sets the history that versions refer to. Returns whether it has changed: all feeds are then

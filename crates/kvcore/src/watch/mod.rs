@@ -7,7 +7,7 @@
 //!   requests, whose types are in [`events`]. `filter` has the prefixes to poll for.
 //! - `opening` decides when a watch can start, and `token` encodes where.
 //! - A `queue` holds each `batch` of events for one watcher. `catch_up` reads the events that a
-//!   watcher has missed, and `progress` queues its tokens.
+//!   watcher has missed, `pages` shares them with other watchers, and `progress` queues its tokens.
 //! - `freshness` tracks how fresh the feeds are, and `anchors` detects lost writes.
 
 mod anchors;
@@ -20,6 +20,7 @@ mod filter;
 mod freshness;
 mod limits;
 mod opening;
+mod pages;
 mod polls;
 mod pool;
 mod progress;
@@ -29,7 +30,7 @@ mod scope;
 mod token;
 
 pub use self::batch::{Batch, Item, Progress};
-pub use self::catch_up::Source;
+pub use self::catch_up::{PageRequest, Source};
 pub use self::feeds::Feeds;
 pub use self::filter::PREFIX_LIFETIME;
 pub use self::freshness::{Freshness, LeaderSearch};

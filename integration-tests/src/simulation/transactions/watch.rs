@@ -16,7 +16,7 @@ use kvcore::transaction::serve::Store;
 use kvcore::watch::events::{EventCursor, EventsFound, Probe, RESPONSE_MARGIN, Retention};
 use kvcore::watch::{
     Batch, CountingPool, EventPoll, Feeds, HistoryId, Limits, Next, Notification, Obstacle,
-    Opening, Pool, Pools, Queue, RenewalRequest, Source, TICK, poll_source,
+    Opening, PageRequest, Pool, Pools, Queue, RenewalRequest, Source, TICK, poll_source,
 };
 use placement::{NodeId, PartitionId};
 
@@ -38,7 +38,7 @@ enum Response {
     Polled(EventPoll, EventsFound),
     Renewed(RenewalRequest, (Retention, NodeId)),
     NotRenewed(RenewalRequest, Option<Probe>),
-    Page(Source, Vec<EventCursor>, EventsFound),
+    Page(Source, Option<(PageRequest, EventsFound)>),
 }
 
 /// A node's side of a connection.
@@ -189,14 +189,19 @@ impl<'a> Stream<'a> {
     }
 
     fn read_pages(&mut self) {
-        let (task, Some(queue)) = (self.task, &self.queue) else { return };
+        let (task, Some(queue)) = (self.task, &mut self.queue) else { return };
         for source in self.feeds.sources(queue).into_iter().filter(|it| self.reading.insert(*it)) {
-            let cursors = self.feeds.cursors(queue, source);
+            let request = self.feeds.next_read(queue, source, task.core_time());
+            queue.recharge();
+
             let read = async move {
                 task.sleep(source.delay().map_or(0, |delay| delay.as_nanos() as u64)).await;
+                let Some(request) = request else { return Response::Page(source, None) };
+
                 let times = (Duration::ZERO, RESPONSE_MARGIN);
-                let found = task.events(source.node, &cursors, None, times).await;
-                Response::Page(source, cursors, found)
+                let prefixes = request.prefixes.clone();
+                let found = task.events(request.node, &request.cursors, prefixes, times).await;
+                Response::Page(source, Some((request, found)))
             };
             self.requests.push(read.boxed_local());
         }
@@ -249,9 +254,11 @@ impl<'a> Stream<'a> {
             Response::NotRenewed(renewal, probe) => {
                 self.feeds.renewal_failed(renewal, ((), probe), now);
             }
-            Response::Page(source, cursors, found) => {
+            Response::Page(source, read) => {
                 let queue = self.queue.as_mut().expect("only a registered watcher reads pages");
-                self.feeds.apply_page(queue, (source.node, &cursors), found, now);
+                if let Some((request, found)) = read {
+                    self.feeds.apply_page(queue, request, found, now);
+                }
                 self.reading.remove(&source);
                 queue.needs_catch_up = true;
                 self.task.update(|world| world.counters.watch_pages += 1);
