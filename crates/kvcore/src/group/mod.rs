@@ -22,6 +22,7 @@ pub(crate) use apply::machine::MachineKind;
 pub(crate) use log::fetch::LogFetches;
 pub(crate) use membership::bootstrap::{BOOTSTRAP_POSITION, ReplicaInit};
 pub(crate) use membership::conf_change::ConfigurationChange;
+pub(crate) use membership::verify::ScrubTimes;
 pub(crate) use raft_group::{BootContext, LIVENESS_WINDOW, RANK_MAX};
 pub use replica::summary::{GroupSummary, Role};
 pub(crate) use replica::{LastContact, Replica};

@@ -195,7 +195,8 @@ impl<R> Core<R> {
     /// Returns a summary of each replica in this core.
     #[must_use]
     pub fn summaries(&self) -> Vec<GroupSummary> {
-        self.replicas().map(Replica::summary).collect()
+        let now_ms = self.clocks.is_settled().then(|| self.clocks.wall_ms(self.last_turn));
+        self.replicas().map(|replica| replica.summary(now_ms)).collect()
     }
 
     /// Returns the number of turns that have driven a group. While it is unchanged, only timers

@@ -2,7 +2,8 @@
 //!
 //! A move passes a dozen times between a partition's leader and group 0's. If each waited for its next
 //! tick, a small partition would spend most of its move waiting. While clients keep a shard busy, its
-//! moves do wait for ticks: the pauses keep the clients' tail latency down.
+//! moves do wait for ticks: the pauses keep the clients' tail latency down. The partitions of a requested
+//! scrub follow each other in the same way.
 
 use std::time::Duration;
 

@@ -199,11 +199,12 @@ impl<R> Parts<R> {
         self.note_moves_advanced(turn);
     }
 
-    /// Does the part of a tick that moves wait for.
+    /// Does the part of a tick that moves and requested scrubs wait for.
     pub fn follow_up(&mut self, turn: &mut Turn<'_, R>) {
         if let Some(report) = self.shard.advance_moves(turn) {
             self.report(report, turn);
         }
+        self.shard.continue_scrub(turn);
 
         if let ControlLink::Local(control, _) = &mut self.link {
             control.advance_plans(turn);
@@ -222,7 +223,7 @@ impl<R> Parts<R> {
         self.follow_up.note_done(host.view_revision(), nodes, turn.now, turn.settings);
     }
 
-    /// Requests a follow-up if a move or a plan can take its next step.
+    /// Requests a follow-up if a move, a plan or a requested scrub can take its next step.
     fn look_for_next_steps(&mut self, now: Time) {
         if self.shard.load.is_busy(now) {
             return;
@@ -233,7 +234,11 @@ impl<R> Parts<R> {
             && host.view.as_ref().is_some_and(|view| view.plans.iter().any(Plan::is_in_progress));
 
         let has_news = self.control().is_some_and(Control::has_unused_milestone);
-        if has_new_plan_state || has_news || host.has_unreported_milestone() {
+        if has_new_plan_state
+            || has_news
+            || host.has_unreported_milestone()
+            || self.shard.can_continue_scrub(now)
+        {
             self.follow_up.request();
         }
     }

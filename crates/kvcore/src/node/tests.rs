@@ -12,6 +12,7 @@ mod lost_majority;
 mod prefetch;
 mod reads;
 mod rival_leaders;
+mod scrubs;
 mod truncation;
 mod unreadable_log;
 mod work_limit;

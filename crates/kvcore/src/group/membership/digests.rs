@@ -18,6 +18,14 @@ use crate::time::Time;
 /// The range that is reported if a replica's data is unreadable.
 const UNREADABLE_RANGE: &str = "all of its data: it cannot be read";
 
+/// When a scrub has started, in Unix milliseconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ScrubStart {
+    pub at_ms: u64,
+    /// The time of the last scrub command by then.
+    pub requested_ms: u64,
+}
+
 #[derive(Debug)]
 pub(super) struct PendingComparison {
     pub term: Term,
@@ -26,9 +34,8 @@ pub(super) struct PendingComparison {
     /// How long the last digest took to arrive.
     pub slowest: Option<Duration>,
     pub roles: ComparisonRoles,
-    /// For a scrub, the time at which it became due, in Unix milliseconds. `None` for a comparison
-    /// that a move waits for.
-    pub scrub_due_ms: Option<u64>,
+    /// `None` for a comparison that a move waits for.
+    pub scrub: Option<ScrubStart>,
     pub replicas: Vec<Member>,
     pub digests: BTreeMap<ReplicaId, Option<PartitionDigest>>,
     pub origins: BTreeMap<ReplicaId, DigestOrigin>,
@@ -36,7 +43,7 @@ pub(super) struct PendingComparison {
 
 impl PendingComparison {
     pub fn is_scrub(&self) -> bool {
-        self.scrub_due_ms.is_some()
+        self.scrub.is_some()
     }
 
     /// Continues the comparison that the leader's own digest belongs to.

@@ -14,7 +14,8 @@ use std::collections::BTreeMap;
 use migration::{ComparisonRoles, Installation, Verification};
 use placement::NodeId;
 
-use super::digests::PendingComparison;
+pub(crate) use self::scrub::ScrubTimes;
+use super::digests::{PendingComparison, ScrubStart};
 use super::own_digest::{OwnDigest, Purpose};
 use crate::configuration::Member;
 use crate::group::raft_group::RaftGroup;
@@ -45,9 +46,9 @@ pub(crate) struct Verifier {
     last: Option<Verification>,
     /// The replica that has kept comparisons for a move from ending.
     late: Option<ReplicaId>,
-    /// The due time of the last completed scrub, in Unix milliseconds. It is kept because the
-    /// requester's clock may have been ahead of the partition's.
-    scrubbed_ms: u64,
+    /// The last scrub that this replica has completed as the leader. It is kept because the requester's
+    /// clock may have been ahead of the partition's.
+    scrubbed: ScrubStart,
     /// The difference that this leader last found, and when to compare again.
     difference: Option<(Difference, Time)>,
     /// Whether the feature level allowed a verdict when that difference was found.
@@ -201,7 +202,7 @@ impl Verifier {
         leadership: &Leadership<R>,
         proposer: &mut Proposer<R>,
         (replicas, roles): (Vec<Member>, ComparisonRoles),
-        scrub_due_ms: Option<u64>,
+        scrub: Option<ScrubStart>,
         turn: &mut Turn<'_, R>,
     ) {
         if !raft.is_leader() || !raft.may_serve(turn) || leadership.is_transferring() {
@@ -214,7 +215,7 @@ impl Verifier {
             since: turn.now,
             slowest: None,
             roles,
-            scrub_due_ms,
+            scrub,
             replicas,
             digests: BTreeMap::new(),
             origins: BTreeMap::new(),

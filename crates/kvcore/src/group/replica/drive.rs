@@ -67,7 +67,9 @@ impl<R> Replica<R> {
         // A replica can be promoted and demoted again between two ticks.
         self.transfers.forget_promoted(&self.raft);
         self.offers.build_snapshot_if_requested(&mut self.raft, &self.machine, turn);
-        if self.verifier.is_paused_for_digest() && self.verifier.is_busy() {
+        if self.verifier.is_paused_for_digest()
+            && (self.verifier.is_busy() || self.verifier.is_scrubbing_on_request(&self.raft))
+        {
             // The followers would start their digests only after the next heartbeat.
             self.raft.flush_learner_batches(turn);
             self.announce_commit();

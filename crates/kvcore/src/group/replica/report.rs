@@ -27,14 +27,15 @@ impl<R> Replica<R> {
     /// Describes this replica for a recovery. A snapshot that this turn is about to install counts
     /// as installed.
     pub fn surviving_replica(&self) -> SurvivingReplica {
-        let surviving_replica = self.summary().surviving_replica();
+        let surviving_replica = self.summary(None).surviving_replica();
         let Some(snapshot) = self.raft.raw.raft.snap() else { return surviving_replica };
         let metadata = snapshot.get_metadata();
         let last = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
         SurvivingReplica { applied: last.index, last, ..surviving_replica }
     }
 
-    pub fn summary(&self) -> GroupSummary {
+    /// `now_ms` is the cluster's wall time, if known.
+    pub fn summary(&self, now_ms: Option<u64>) -> GroupSummary {
         let log = self.raft.log();
         let role = match self.raft.raw.raft.state {
             StateRole::Leader => Role::Leader,
@@ -60,7 +61,7 @@ impl<R> Replica<R> {
             generation: log.record.generation,
             configuration: log.record.configuration.clone(),
             state: log.progress.state,
-            compared: self.verifier.compared(&self.raft),
+            compared: self.verifier.compared(&self.raft, now_ms),
             difference: self.verifier.difference(&self.raft),
             is_set_aside: self.raft.is_set_aside(),
             is_disputed: self.log_matcher.is_disputed(),

@@ -127,7 +127,7 @@ impl<R> Control<R> {
             load,
             is_voteless: self
                 .group0()
-                .is_some_and(|it| !it.summary().surviving_replica().can_vote()),
+                .is_some_and(|it| !it.summary(None).surviving_replica().can_vote()),
             shards: self.host.shards(),
             log_pressure: turn.flow.log_space.local(),
             health: HealthReport::default(),

@@ -89,6 +89,19 @@ impl<R> Shard<R> {
         self.checkpoints.tick(&self.host, turn);
     }
 
+    /// Returns whether [`Shard::continue_scrub`] has something to do.
+    pub fn can_continue_scrub(&self, now: Time) -> bool {
+        self.scrubber.can_continue(&self.host, now)
+    }
+
+    /// Starts the next partition of a requested scrub, between two ticks.
+    pub fn continue_scrub(&mut self, turn: &mut Turn<'_, R>) {
+        if self.can_continue_scrub(turn.now) {
+            let cluster_ms = turn.clocks.wall_ms(turn.now);
+            self.scrubber.start_next(&mut self.host, &self.gauges, cluster_ms, turn);
+        }
+    }
+
     /// Advances the replicas by `ticks` Raft ticks, and sends the deferred messages to learners
     /// that are due. Returns the bytes of committed but unapplied entries.
     pub fn tick_replicas(&mut self, ticks: u128, turn: &mut Turn<'_, R>) -> u64 {

@@ -3,10 +3,12 @@
 //!
 //! Each node scrubs the partitions that it leads, one at a time. The time of a partition's last
 //! scrub is replicated in its log, so it survives a leader change.
+//!
+//! Scrubs start on ticks. While an operator waits for them, each starts as the previous one ends.
 
 use std::time::Duration;
 
-use crate::group::Turn;
+use crate::group::{ScrubTimes, Turn};
 use crate::ids::GroupId;
 use crate::node::gauges::Gauges;
 use crate::node::host::Host;
@@ -16,6 +18,8 @@ use crate::time::Time;
 /// How long to wait before checking again when no partition is due. An operator's scrub command
 /// ends the wait.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a shard starts scrubs between ticks, before it offers the permit to the other shards.
+const PERMIT_TIME: Duration = Duration::from_secs(1);
 
 /// A shard's progress in scrubbing the partitions that it leads.
 #[derive(Debug, Default)]
@@ -27,6 +31,8 @@ pub(super) struct Scrubber {
     requested_ms: u64,
     /// Whether this shard holds the node's scrub permit.
     has_permit: bool,
+    /// Until then, the next scrub need not wait for a tick.
+    continues_until: Time,
 }
 
 impl Scrubber {
@@ -51,11 +57,7 @@ impl Scrubber {
             }
         }
 
-        let last = self.last;
-        let is_busy = last.is_some_and(|last| {
-            host.replicas.get(last).is_some_and(|replica| replica.verifier.is_scrubbing())
-        });
-        if is_busy {
+        if self.is_busy(host) {
             return;
         }
 
@@ -70,6 +72,25 @@ impl Scrubber {
             return;
         }
 
+        self.has_permit = true;
+        self.continues_until = turn.now + PERMIT_TIME;
+        self.start_next(host, gauges, now_ms, turn);
+    }
+
+    /// Returns whether a requested scrub has ended, and the next can start before the next tick.
+    pub fn can_continue<R>(&self, host: &Host<R>, now: Time) -> bool {
+        self.has_permit && now < self.continues_until && !self.is_busy(host)
+    }
+
+    /// Starts the next scrub that is due, or releases the permit, which this shard must hold.
+    pub fn start_next<R>(
+        &mut self,
+        host: &mut Host<R>,
+        gauges: &Gauges,
+        now_ms: u64,
+        turn: &mut Turn<'_, R>,
+    ) {
+        let Some(view) = host.view.clone() else { return };
         let every = view
             .settings
             .scrub_every()
@@ -78,35 +99,41 @@ impl Scrubber {
         let first = view.epochs.first().filter(|first| first.epoch.get() == 1);
         let created_ms = first.map_or(0, |first| first.activated_at_ms);
         let scheduled_ms = Some(now_ms.saturating_sub(every)).filter(|due| *due > created_ms);
-        let due_ms = scheduled_ms.unwrap_or(0).max(requested_ms);
+        let scheduled_ms = scheduled_ms.unwrap_or(0);
+        let times = ScrubTimes { now_ms, scheduled_ms, requested_ms: view.scrub_requested_ms };
 
         // Go round-robin, so that a partition that cannot be scrubbed does not starve the others.
-        let last = last.unwrap_or(GroupId::CLUSTER);
+        let last = self.last.unwrap_or(GroupId::CLUSTER);
         let is_healthy = |node| node == host.node || host.peers.is_healthy(node, turn.now);
         let next = host.replicas.iter_after(last).find(|replica| {
             replica.raft.group.partition().is_some()
                 && replica.raft.is_leader()
-                && replica.verifier.is_scrub_due(&replica.raft, due_ms, is_healthy, turn)
+                && replica.verifier.is_scrub_due(&replica.raft, times, is_healthy, turn)
         });
 
-        match next.map(|it| it.raft.group) {
-            Some(group) => {
-                self.last = Some(group);
-                self.has_permit = true;
-                if let Some(replica) = host.touch(group) {
-                    replica.verifier.start_scrub(
-                        &mut replica.raft,
-                        &replica.leadership,
-                        &mut replica.proposer,
-                        due_ms,
-                        turn,
-                    );
-                }
-            }
-            None => {
-                gauges.end_scrub();
-                self.next_check = turn.now + CHECK_INTERVAL;
-            }
+        let Some(group) = next.map(|it| it.raft.group) else {
+            self.has_permit = false;
+            gauges.end_scrub();
+            self.next_check = turn.now + CHECK_INTERVAL;
+            return;
+        };
+
+        self.last = Some(group);
+        let Some(replica) = host.touch(group) else { return };
+        replica.verifier.start_scrub(
+            &mut replica.raft,
+            &replica.leadership,
+            &mut replica.proposer,
+            times,
+            turn,
+        );
+        if !replica.verifier.is_scrubbing_on_request(&replica.raft) {
+            self.continues_until = Time::ZERO;
         }
+    }
+
+    fn is_busy<R>(&self, host: &Host<R>) -> bool {
+        let last = self.last.and_then(|last| host.replicas.get(last));
+        last.is_some_and(|replica| replica.verifier.is_scrubbing())
     }
 }

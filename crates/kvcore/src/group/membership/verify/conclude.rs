@@ -43,7 +43,7 @@ impl Verifier {
         }
         self.late = None;
         self.is_requested &= !pending.is_scrub();
-        self.scrubbed_ms = self.scrubbed_ms.max(pending.scrub_due_ms.unwrap_or_default());
+        self.scrubbed = pending.scrub.unwrap_or(self.scrubbed);
 
         let found = compare(raft, &pending);
         let judgement = judge(raft, &pending, turn.level);

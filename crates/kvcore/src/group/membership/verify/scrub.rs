@@ -5,7 +5,7 @@ use std::time::Duration;
 use migration::ComparisonRoles;
 use placement::NodeId;
 
-use super::super::digests::PendingComparison;
+use super::super::digests::{PendingComparison, ScrubStart};
 use super::super::own_digest::{OwnDigest, Purpose};
 use super::Verifier;
 use crate::event::Effect;
@@ -20,8 +20,19 @@ use crate::storage::Comparison;
 
 /// The pause before a scrub is requested or attempted again.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// A comparison that is dated further ahead of the partition's wall time counts as never made.
+/// A comparison that is dated further ahead counts as never made. After the clocks were set back, it
+/// would otherwise pass for every scrub until then.
 const STEP_BACK_MS_MAX: u64 = 60_000;
+
+/// The times that make a scrub due, in Unix milliseconds.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ScrubTimes {
+    pub now_ms: u64,
+    /// The periodic scrub is due if the last comparison is older.
+    pub scheduled_ms: u64,
+    /// The time of the last scrub command. It never decreases, so it may be in the future.
+    pub requested_ms: u64,
+}
 
 impl Verifier {
     /// Asks the leader for a scrub if this follower's data needs a comparison.
@@ -50,16 +61,28 @@ impl Verifier {
         self.pending.as_ref().is_some_and(PendingComparison::is_scrub)
     }
 
+    /// Returns whether the scrub in progress is one that an operator waits for.
+    pub fn is_scrubbing_on_request(&self, raft: &RaftGroup) -> bool {
+        let scrub = self.pending.as_ref().and_then(|pending| pending.scrub);
+        scrub.is_some_and(|it| self.compared(raft, Some(it.at_ms)).at_ms < it.requested_ms)
+    }
+
     /// Returns whether a scrub should start: all voters are available, and they were last compared
-    /// before `due_ms`, a difference needs to be checked again, or a replica was repaired.
+    /// too long ago, a difference needs to be checked again, or a replica was repaired.
     pub fn is_scrub_due<R>(
         &self,
         raft: &RaftGroup,
-        due_ms: u64,
+        times: ScrubTimes,
         is_healthy: impl Fn(NodeId) -> bool,
         turn: &Turn<'_, R>,
     ) -> bool {
-        let Comparison { at_ms, differ } = self.compared(raft);
+        let ScrubTimes { now_ms, scheduled_ms, requested_ms } = times;
+        let Comparison { at_ms, differ } = self.compared(raft, Some(now_ms));
+
+        let recorded_ms = self.recorded_ms(raft, Some(now_ms));
+        let last_ms = recorded_ms.max(unless_ahead(self.scrubbed.at_ms, now_ms));
+        let is_outdated = last_ms < scheduled_ms || at_ms < requested_ms;
+
         let needs_update = match &self.difference {
             Some((_, recheck_at)) => {
                 turn.now >= *recheck_at || (turn.level >= Level::VERDICTS && !self.is_binding)
@@ -68,7 +91,7 @@ impl Verifier {
             None => differ,
         };
         let is_for_move = |own: &OwnDigest| own.purpose == Purpose::Move && own.is_computing();
-        (at_ms < due_ms || needs_update || self.is_requested || self.wants_comparison(raft))
+        (is_outdated || needs_update || self.is_requested || self.wants_comparison(raft))
             && turn.now >= self.next_attempt
             // A new comparison would replace the one in progress, which a move may be waiting for.
             && self.pending.is_none()
@@ -81,21 +104,21 @@ impl Verifier {
                 == raft.configuration().voters.len()
     }
 
-    /// Starts a scrub that became due at `due_ms`. A scrub compares all voters, and no move waits
-    /// for it.
+    /// Starts a scrub. A scrub compares all voters, and no move waits for it.
     pub fn start_scrub<R>(
         &mut self,
         raft: &mut RaftGroup,
         leadership: &Leadership<R>,
         proposer: &mut Proposer<R>,
-        due_ms: u64,
+        times: ScrubTimes,
         turn: &mut Turn<'_, R>,
     ) {
         let configuration = raft.configuration();
         let others = configuration.members.iter().filter(|member| member.replica != raft.id);
         let voters = others.filter(|member| configuration.is_voter(member.replica)).copied();
         let participants = (voters.collect(), ComparisonRoles::default());
-        self.compare_with(raft, leadership, proposer, participants, Some(due_ms), turn);
+        let start = ScrubStart { at_ms: times.now_ms, requested_ms: times.requested_ms };
+        self.compare_with(raft, leadership, proposer, participants, Some(start), turn);
     }
 
     /// Abandons the scrub at `index`, and repeats it after a pause.
@@ -110,12 +133,21 @@ impl Verifier {
         self.pending.take_if(|pending| pending.is_scrub());
     }
 
-    /// Returns the last comparison of all replicas that this replica has a record of.
-    pub fn compared(&self, raft: &RaftGroup) -> Comparison {
-        let compared = self.recorded(raft);
-        // After the clocks were set back, a later time would pass for every scrub until then.
-        let latest_ms = raft.log().progress.state.wall_ms().saturating_add(STEP_BACK_MS_MAX);
-        let at_ms = if compared.at_ms <= latest_ms { compared.at_ms } else { 0 };
-        Comparison { at_ms: at_ms.max(self.scrubbed_ms), ..compared }
+    /// Returns the last comparison of all replicas that this replica has a record of. `now_ms` is the
+    /// cluster's wall time, if known.
+    pub fn compared(&self, raft: &RaftGroup, now_ms: Option<u64>) -> Comparison {
+        let at_ms = self.recorded_ms(raft, now_ms).max(self.scrubbed.requested_ms);
+        Comparison { at_ms, ..self.recorded(raft) }
     }
+
+    fn recorded_ms(&self, raft: &RaftGroup, now_ms: Option<u64>) -> u64 {
+        // An idle partition logs no time, so it does not show that the clocks were set back.
+        let logged_ms = raft.log().progress.state.wall_ms();
+        let now_ms = now_ms.map_or(logged_ms, |now_ms| now_ms.min(logged_ms));
+        unless_ahead(self.recorded(raft).at_ms, now_ms)
+    }
+}
+
+fn unless_ahead(at_ms: u64, now_ms: u64) -> u64 {
+    if at_ms <= now_ms.saturating_add(STEP_BACK_MS_MAX) { at_ms } else { 0 }
 }
