@@ -1,6 +1,7 @@
 //! Bulk work has no cliffs: its peer requests and syncs follow the number of leaders and the bytes,
 //! and not the number of keys.
 
+mod ranges;
 mod reads;
 mod scripts;
 mod writes;
