@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use kvcore::partition::{Action, Limits, Write, WriteResult};
 use placement::key_tag;
-use serde::{Deserialize, Serialize};
 
 use crate::multi::CrossTag;
 use crate::operation::{Lookup, Operation, OperationKind};
@@ -12,51 +11,30 @@ use crate::reply::Reply;
 /// The maximum [size](Write::size) of the writes in an atomic part, as for an atomic batch over HTTP.
 pub(crate) const WRITE_BYTES_MAX: usize = 4 << 20;
 
-/// A request to read distinct keys at one instant.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeysRead {
-    /// The stored keys.
-    pub keys: Vec<Bytes>,
-    /// Whether the replies are those of `MGET`. Otherwise they are those of `EXISTS`.
-    pub with_values: bool,
-}
-
-impl KeysRead {
-    /// Returns what the command wants to know about each key.
-    #[must_use]
-    pub fn lookup(&self) -> Lookup {
-        if self.with_values { Lookup::ValueIfString } else { Lookup::Exists }
-    }
-
-    /// Returns the approximate encoded size in bytes.
-    #[must_use]
-    pub fn size(&self) -> usize {
-        self.keys.iter().map(|key| 32 + key.len()).sum()
-    }
-}
-
-/// The request that executes a part.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PartRequest {
-    /// An operation on one key.
-    One(Operation),
-    /// A read of several keys.
-    Read(KeysRead),
-    /// An atomic batch that deletes several keys. See [`deleted`] for its replies.
-    Delete(Vec<Write>),
-}
-
 /// Keys of a command that are read or deleted in one atomic step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// The request, which yields one reply per distinct key.
-    pub request: PartRequest,
+    pub kind: OperationKind,
+    /// The distinct keys, each of which yields one reply.
+    pub keys: Vec<Bytes>,
     /// For each reply, the key positions in the command that it belongs to. A repeated key is
     /// deleted only at its first position.
     pub positions: Vec<Vec<usize>>,
 }
 
 impl Part {
+    fn of(operations: &[Operation], positions: Vec<Vec<usize>>) -> Self {
+        let kind = operations[positions[0][0]].kind.clone();
+        let keys = positions.iter().map(|same| operations[same[0]].key.clone()).collect();
+        Self { kind, keys, positions }
+    }
+
+    /// Returns the atomic batch that deletes the keys. See [`deleted`] for its replies.
+    #[must_use]
+    pub fn deletes(&self) -> Vec<Write> {
+        self.keys.iter().cloned().map(delete).collect()
+    }
+
     /// Returns the bytes that the part's replies add to the command's reply.
     #[must_use]
     pub fn reply_bytes(&self, replies: &[Reply]) -> usize {
@@ -65,7 +43,7 @@ impl Part {
     }
 }
 
-/// Splits the operations of a command into atomic parts of at most `keys_max` distinct keys: one part
+/// Splits the operations of a command, which are all of one kind, into atomic parts of at most `keys_max` distinct keys: one part
 /// by default, or else one for each tag.
 ///
 /// # Errors
@@ -79,29 +57,25 @@ pub fn split(
         CrossTag::Atomic => |_| &[],
         CrossTag::Reject | CrossTag::Split => |key| key_tag(key).unwrap_or(key),
     };
-    let one = |positions: Vec<usize>| Part {
-        request: PartRequest::One(operations[positions[0]].clone()),
-        positions: vec![positions],
-    };
     let mut parts = Vec::new();
     let mut sorted = Vec::with_capacity(operations.len());
     for (position, operation) in operations.iter().enumerate() {
         let key = &operation.key[..];
-        match Kind::of(operation) {
-            Some(kind) => sorted.push(((kind, group_of(key)), key, position)),
-            None => parts.push(one(vec![position])),
+        match can_share_part(operation) {
+            true => sorted.push((group_of(key), key, position)),
+            false => parts.push(Part::of(operations, vec![vec![position]])),
         }
     }
     sorted.sort_unstable();
     for group in sorted.chunk_by(|left, right| left.0 == right.0) {
-        let ((kind, _), _, _) = group[0];
-        let repeats_max = if kind == Kind::Delete { 1 } else { usize::MAX };
+        let is_delete = operations[group[0].2].kind == OperationKind::Delete;
+        let repeats_max = if is_delete { 1 } else { usize::MAX };
         let distinct = group.chunk_by(|left, right| left.1 == right.1);
         let positions: Vec<Vec<usize>> =
             distinct.map(|same| same.iter().take(repeats_max).map(|it| it.2).collect()).collect();
 
         let size = |positions: &Vec<usize>| delete(operations[positions[0]].key.clone()).size();
-        let written = if kind == Kind::Delete { positions.iter().map(size).sum() } else { 0 };
+        let written = if is_delete { positions.iter().map(size).sum() } else { 0 };
         let part_keys_max = match check_write_limits(positions.len(), written, keys_max) {
             Ok(()) => keys_max,
             // This many of the longest keys fit in a write.
@@ -110,13 +84,7 @@ pub fn split(
         };
         let mut rest = positions.into_iter().peekable();
         while rest.peek().is_some() {
-            let positions: Vec<_> = rest.by_ref().take(part_keys_max).collect();
-            if positions.len() == 1 {
-                parts.extend(positions.into_iter().map(one));
-            } else {
-                let keys = positions.iter().map(|positions| operations[positions[0]].key.clone());
-                parts.push(Part { request: kind.request(keys), positions });
-            }
+            parts.push(Part::of(operations, rest.by_ref().take(part_keys_max).collect()));
         }
     }
     Ok(parts)
@@ -164,40 +132,16 @@ fn delete(key: Bytes) -> Write {
     Write::unconditional(key, Action::DeleteIfPresent)
 }
 
-/// Returns the reply for one key of a [`PartRequest::Delete`].
+/// Returns the reply for one key of [`Part::deletes`].
 #[must_use]
 pub fn deleted(result: &WriteResult) -> Reply {
     Reply::flag(matches!(result, WriteResult::Deleted(_)))
 }
 
-/// The operations that can share a part.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
-    Get,
-    Exists,
-    Delete,
-}
-
-impl Kind {
-    fn of(operation: &Operation) -> Option<Self> {
-        match operation.kind {
-            // An invalid key gets its own part.
-            _ if !(1..=Limits::KEY_BYTES_MAX).contains(&operation.key.len()) => None,
-            OperationKind::Lookup(Lookup::ValueIfString) => Some(Self::Get),
-            OperationKind::Lookup(Lookup::Exists) => Some(Self::Exists),
-            OperationKind::Delete => Some(Self::Delete),
-            _ => None,
-        }
-    }
-
-    fn request(self, keys: impl Iterator<Item = Bytes>) -> PartRequest {
-        match self {
-            Self::Delete => PartRequest::Delete(keys.map(delete).collect()),
-            Self::Get | Self::Exists => {
-                PartRequest::Read(KeysRead { keys: keys.collect(), with_values: self == Self::Get })
-            }
-        }
-    }
+/// An invalid key gets its own part, and so does its placeholder in an `MGET`.
+fn can_share_part(operation: &Operation) -> bool {
+    (1..=Limits::KEY_BYTES_MAX).contains(&operation.key.len())
+        && operation.kind != OperationKind::Lookup(Lookup::Null)
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ use kvcore::Rejection;
 use kvcore::partition::Record;
 use kvcore::transaction::reads::{KeyRead, KeyRequest, SnapshotRequest, SnapshotResponse};
 use kvredis::Reply;
-use kvredis::multi_key::KeysRead;
 use kvredis::reply::REPLY_BYTES_MAX;
 
 use crate::rpc::messages::{PeerRequest, PeerResponse};
@@ -48,7 +47,7 @@ pub(crate) fn from_level_18(request: PeerRequest) -> Option<(ReplicaRead, Transl
             let translation: Translation = |it| only_snapshot(it).map(PeerResponse::Snapshot);
             (ReplicaRead::of_snapshots([(partition, request)]), translation)
         }
-        PeerRequest::ReadKeys { partition, read: KeysRead { keys, with_values } } => {
+        PeerRequest::ReadKeys { partition, keys, with_values } => {
             let key = |key| KeyRequest { key, with_value: with_values };
             let request = SnapshotRequest {
                 keys: keys.into_iter().map(key).collect(),

@@ -171,8 +171,7 @@ impl<'a> Keys<'a> {
             _ => Omit::Unavailable,
         };
         let part = || Part::Excerpt(Wanted::METADATA);
-        let list =
-            Read { part: part(), omit, with_values: false, ..Read::of(keys.iter().cloned()) };
+        let list = Read { part: part(), omit, ..Read::of(keys.iter().cloned()) };
         let items = self.read_list(list).await?.value;
 
         let mut heads = Vec::with_capacity(keys.len());

@@ -4,14 +4,13 @@
 use std::future::ready;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use kvapi::batch::BATCH_BYTES_MAX;
 use kvcore::Level;
 use kvcore::partition::Limits;
 use kvcore::transaction::driver::ResponseBuffer;
 use kvredis::multi::CrossTag;
-use kvredis::multi_key::{Part, PartRequest, deleted, split};
+use kvredis::multi_key::{Part, deleted, split};
 use kvredis::operation::{Lookup, OperationKind, PartialRead};
 use kvredis::{Combine, Event, Operation, Reply};
 
@@ -125,23 +124,19 @@ impl MultiKey<'_> {
         let (mut lone, mut rest): (Vec<_>, Vec<_>) =
             parts.into_iter().partition(|part| lone_lookup(part).is_some());
 
-        while let Some((_, lookup)) = lone.first().and_then(lone_lookup) {
+        while let Some(lookup) = lone.first().and_then(lone_lookup) {
             let list = lone.split_off(lone.len().saturating_sub(Limits::BATCH_MAX));
-            let keys = list.iter().filter_map(lone_lookup).map(|(key, _)| key.clone());
-            let is_existence = lookup == Lookup::Exists;
             let read = Read {
                 part: reads::Part::Reply(PartialRead::Lookup(lookup)),
-                omit: if is_existence { Omit::UnavailableOrLarge } else { Omit::Unavailable },
+                omit: Omit::Unavailable,
                 response: Some(memory.transit()),
-                ..Read::of(keys)
+                ..Read::of(list.iter().map(|part| part.keys[0].clone()))
             };
             let found = self.keys.read_list(read).await?.value;
 
             for (part, item) in list.into_iter().zip(found) {
                 let Some(reply) = item.into_reply() else {
-                    if let Some((key, _)) = lone_lookup(&part) {
-                        self.keys.frontend.service().refund_read(key);
-                    }
+                    self.keys.frontend.service().refund_read(&part.keys[0]);
                     rest.push(part);
                     continue;
                 };
@@ -182,7 +177,7 @@ impl MultiKey<'_> {
     ) -> Result<Vec<Reply>, Reply> {
         let size = |replies: &Vec<Reply>| part.reply_bytes(replies);
         // A transaction waits for memory before it fetches large values.
-        if let PartRequest::Read(_) = &part.request
+        if part.keys.len() > 1
             && let Some(reserved) = memory.reservation()
         {
             let replies = self.read(part, memory, Some(reserved.clone())).await?;
@@ -209,35 +204,31 @@ impl MultiKey<'_> {
         part: &Part,
         response: Option<Arc<dyn ResponseBuffer>>,
     ) -> Result<Vec<Reply>, Reply> {
-        match &part.request {
-            PartRequest::One(operation) => {
-                Ok(vec![self.keys.execute_unchecked(operation.clone()).await?])
-            }
-            PartRequest::Read(read) => {
-                let read = Read {
-                    part: reads::Part::Reply(PartialRead::Lookup(read.lookup())),
-                    consistency: ReadConsistency::Snapshot,
-                    response,
-                    ..Read::of(read.keys.iter().cloned())
-                };
-                let items = self.keys.read_list(read).await?.value;
-                Ok(items.into_iter().filter_map(Item::into_reply).collect())
-            }
-            PartRequest::Delete(writes) => {
-                match Event::of(self.keys.write_atomically(writes.clone()).await?) {
-                    Some(Event::Written(results)) => Ok(results.iter().map(deleted).collect()),
-                    _ => Err(unexpected_result()),
-                }
-            }
+        if let [key] = &part.keys[..] {
+            let operation = Operation { key: key.clone(), kind: part.kind.clone() };
+            return Ok(vec![self.keys.execute_unchecked(operation).await?]);
+        }
+
+        if let OperationKind::Lookup(lookup) = part.kind {
+            let read = Read {
+                part: reads::Part::Reply(PartialRead::Lookup(lookup)),
+                consistency: ReadConsistency::Snapshot,
+                response,
+                ..Read::of(part.keys.iter().cloned())
+            };
+            let items = self.keys.read_list(read).await?.value;
+            return Ok(items.into_iter().filter_map(Item::into_reply).collect());
+        }
+
+        match Event::of(self.keys.write_atomically(part.deletes()).await?) {
+            Some(Event::Written(results)) => Ok(results.iter().map(deleted).collect()),
+            _ => Err(unexpected_result()),
         }
     }
 }
 
-/// Returns the key and the lookup of a part that reads one key for `MGET` or `EXISTS`.
-fn lone_lookup(part: &Part) -> Option<(&Bytes, Lookup)> {
-    let PartRequest::One(Operation { key, kind: OperationKind::Lookup(lookup) }) = &part.request
-    else {
-        return None;
-    };
-    matches!(lookup, Lookup::ValueIfString | Lookup::Exists).then_some((key, *lookup))
+/// Returns the lookup of a part that reads one key for `MGET` or `EXISTS`.
+fn lone_lookup(part: &Part) -> Option<Lookup> {
+    let OperationKind::Lookup(lookup) = part.kind else { return None };
+    (part.keys.len() == 1 && lookup != Lookup::Null).then_some(lookup)
 }

@@ -25,7 +25,7 @@ use super::{Consistency, RequestOptions, Router, Served};
 use crate::replica::reads::ReadResponse;
 use crate::replica::sizes::check_key;
 use crate::rpc::error::RequestError;
-use crate::rpc::excerpt::Excerpt;
+use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::rpc::messages::PeerResponse;
 use crate::rpc::reads::ReplicaRead;
 pub use crate::rpc::reads::{Part, ReadConsistency};
@@ -41,8 +41,6 @@ pub struct Read {
     pub part: Part,
     pub consistency: ReadConsistency,
     pub omit: Omit,
-    /// If unset, a list that may omit keys fetches only versions and expiry times, and its values are empty.
-    pub with_values: bool,
     /// Where a read of several keys reserves memory for large values.
     pub response: Option<Arc<dyn ResponseBuffer>>,
     pub charge: Charge,
@@ -90,7 +88,6 @@ impl Read {
             part: Part::Value,
             consistency: ReadConsistency::Linearizable,
             omit: Omit::Nothing,
-            with_values: true,
             response: None,
             charge: Charge::Request,
         }
@@ -302,7 +299,7 @@ impl Router {
 
     async fn read_several(
         self: &Arc<Self>,
-        Read { keys, part, consistency, omit, with_values, response, .. }: Read,
+        Read { keys, part, consistency, omit, response, .. }: Read,
         options: RequestOptions,
     ) -> Result<Items, RequestError> {
         let first = keys.first().ok_or(RequestError::KeyLength { bytes: 0 })?;
@@ -310,10 +307,11 @@ impl Router {
         keys.iter().try_for_each(|key| check_key(key))?;
 
         let allowance = Allowance { response, ..options.deadline.into() };
+        let values = values_for(&part);
         let rows = match omit {
-            Omit::Nothing => self.read_all(&keys, &part, &allowance).await?,
+            Omit::Nothing => self.read_all(&keys, values, &allowance).await?,
             Omit::Unavailable | Omit::UnavailableOrLarge => {
-                let list = list_read(keys, with_values, consistency, omit);
+                let list = list_read(keys, values != Values::Optional, consistency, omit);
                 driver::read_list(&**self, &list, &allowance).await?
             }
         };
@@ -333,7 +331,7 @@ impl Router {
     async fn read_all(
         self: &Arc<Self>,
         keys: &[Bytes],
-        part: &Part,
+        values: Values,
         allowance: &Allowance,
     ) -> Result<ListRecords, RequestError> {
         let _in_use = self.coordination.conflicts.begin(&self.ticket, keys.iter());
@@ -344,11 +342,6 @@ impl Router {
             idempotency_key: None,
         };
         let gets = keys.iter().map(get).collect();
-        let values = match part {
-            Part::Reply(PartialRead::Lookup(Lookup::Exists)) => Values::Optional,
-            Part::Reply(PartialRead::Lookup(Lookup::ValueIfString)) => Values::NeededUnlessHash,
-            Part::Value | Part::Excerpt(_) | Part::Reply(_) => Values::Needed,
-        };
 
         let results = match driver::read(self, gets, values, allowance).await? {
             Outcome::Committed(results) => results,
@@ -366,6 +359,17 @@ impl Router {
     fn partition_to_read(&self, key: &[u8]) -> Result<PartitionId, RequestError> {
         check_key(key)?;
         self.partition_of(key)
+    }
+}
+
+/// Returns which values a read of several keys fetches. Their metadata lacks the length and the content type.
+fn values_for(part: &Part) -> Values {
+    match part {
+        Part::Reply(PartialRead::Lookup(Lookup::Exists)) | Part::Excerpt(Wanted::METADATA) => {
+            Values::Optional
+        }
+        Part::Reply(PartialRead::Lookup(Lookup::ValueIfString)) => Values::NeededUnlessHash,
+        Part::Value | Part::Excerpt(_) | Part::Reply(_) => Values::Needed,
     }
 }
 

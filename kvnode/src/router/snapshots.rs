@@ -69,9 +69,7 @@ impl Router {
             1 => vec![None],
             _ => self.read_on_leaders(&requests, deadline).await,
         };
-        if responses.iter().all(Option::is_some) {
-            return Ok(responses.into_iter().flatten().collect());
-        }
+
         let mut routed = Vec::new();
         for ((partition, request), response) in requests.into_iter().zip(&responses) {
             if response.is_none() {

@@ -25,7 +25,6 @@ use kvcore::transaction::serve::rounds::Confirmations;
 use kvcore::watch::events::{Confirmation, EventCursor, EventsFound, Retention};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Rejection, Revision, SnapshotId};
 use kvredis::Reply;
-use kvredis::multi_key::KeysRead;
 use kvredis::operation::PartialRead;
 use kvredis::script::ScriptId;
 use kvredis::transaction::{Transaction, Verdict};
@@ -156,7 +155,7 @@ pub enum PeerRequest {
     /// Scan those of the given partitions that the receiver leads.
     ScanRange { partitions: Vec<PartitionId>, range: KeyRange },
     /// Read several keys from one snapshot. Only version 0.6.0 sends this.
-    ReadKeys { partition: PartitionId, read: KeysRead },
+    ReadKeys { partition: PartitionId, keys: Vec<Bytes>, with_values: bool },
     /// Read a snapshot of one partition. Only version 0.6.0 sends this.
     ReadSnapshot { partition: PartitionId, request: SnapshotRequest },
     /// Report on a partition's transactions. The receiver must lead the partition.
@@ -354,7 +353,7 @@ impl PeerRequest {
                     range.from.key().len() + range.to.key().len()
                 }
                 Self::WaitForLock { partition: _, wait } => wait.key.len(),
-                Self::ReadKeys { partition: _, read } => read.size(),
+                Self::ReadKeys { keys, .. } => keys.iter().map(|key| 32 + key.len()).sum(),
                 Self::ReadSnapshot { partition: _, request } => request.size(),
                 Self::ReadSnapshots(read) => read.size(),
                 Self::AcceptBootstrap(state) => state_size(state),
