@@ -104,7 +104,7 @@ impl PeerService for Peer {
             {
                 responder.respond(PeerResponse::Value { record: None, staleness_ms: None });
             }
-            Reaction::Apply if matches!(request, PeerRequest::Scan { .. }) => {
+            Reaction::Apply if matches!(request, PeerRequest::ScanRange { .. }) => {
                 responder.respond(PeerResponse::Scanned(ScanResult::default()));
             }
             Reaction::Apply => {
@@ -118,7 +118,9 @@ impl PeerService for Peer {
                 tokio::spawn(async move {
                     tokio::time::sleep(by).await;
                     responder.respond(match request {
-                        PeerRequest::Scan { .. } => PeerResponse::Scanned(ScanResult::default()),
+                        PeerRequest::ScanRange { .. } => {
+                            PeerResponse::Scanned(ScanResult::default())
+                        }
                         _ => PeerResponse::Value { record: None, staleness_ms: None },
                     });
                 });
