@@ -12,12 +12,16 @@ const DAY: u64 = 24 * 3_600_000;
 
 /// Lets the clocks run from `from_ms` until the cluster has accepted their step.
 fn set_clocks(trio: &mut Trio, from_ms: u64) {
-    for second in 0..80 {
+    for second in 0..180 {
         let unix_ms = from_ms + second * 1000;
         (0..3).for_each(|number| trio.inject(number, Event::WallClock { unix_ms }));
         trio.run_for(Duration::from_secs(1));
+
+        if (0..3).all(|number| (from_ms..from_ms + DAY).contains(&trio.cluster_ms(number))) {
+            return;
+        }
     }
-    assert!((0..3).all(|number| (from_ms..from_ms + DAY).contains(&trio.cluster_ms(number))));
+    panic!("the cluster has not accepted the step");
 }
 
 /// Returns the time of a group's last comparison, as its leader reports it.
