@@ -121,7 +121,7 @@ async fn check_multi_key_reads(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gets_share_their_requests_at_any_size_of_the_values() -> anyhow::Result<()> {
-    let (cluster, mut redis) = start(256, &[]).await?;
+    let (cluster, mut redis) = start(16, &[]).await?;
 
     // The last values exceed one response.
     let rows = [(1000, 1000, 8), (1000, 1300, 12), (1000, 2000, 12), (1000, 10_000, 12)];
@@ -142,7 +142,7 @@ async fn gets_share_their_requests_at_any_size_of_the_values() -> anyhow::Result
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_multi_key_read_takes_two_passes_up_to_its_limit() -> anyhow::Result<()> {
-    let (cluster, mut redis) = start(256, &[]).await?;
+    let (cluster, mut redis) = start(16, &[]).await?;
 
     for pattern in ["k#", "{t}#"] {
         let keys = numbered(pattern, KEYS_MAX + 1);
