@@ -158,6 +158,7 @@ mod tests {
         assert_eq!(sidecar.read::<u16>(directory).unwrap(), None);
         sidecar.write(directory, &258_u16).unwrap();
         assert_eq!(sidecar.read::<u16>(directory).unwrap(), Some(258));
+        fs::remove_file(directory.join("STARTS.copy")).unwrap();
         let bytes = fs::read(directory.join("STARTS")).unwrap();
         assert_eq!(bytes[..3], [1, 2, 1]);
         for at in 0..bytes.len() {

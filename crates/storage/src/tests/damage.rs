@@ -434,12 +434,13 @@ fn a_gap_between_two_synced_wal_files_fails_the_open() {
 }
 
 #[test]
-fn a_lost_table_file_fails_the_open() {
+fn a_lost_table_file_fails_the_open_if_the_manifest_cannot_be_verified() {
     let mut fixture = store_with_a_log();
     fixture.put(1, b"k", record(1, b"v"));
     fixture.flush();
     for table in files(fixture.directory.path(), "sst") {
         let copy = fixture.crash();
+        lower_to_level_1(copy.path());
         fs::remove_file(copy.path().join("db").join(table.file_name().unwrap())).unwrap();
         let error = try_open(copy.path()).unwrap_err();
         assert!(matches!(error, OpenError::Damaged { .. }), "{error}");

@@ -2,7 +2,6 @@
 
 use std::assert_matches;
 use std::fs;
-use std::path::Path;
 use std::sync::Arc;
 
 use kvcore::cluster::ClusterState;
@@ -106,15 +105,6 @@ fn a_directory_is_marked_before_it_holds_a_state_that_older_binaries_cannot_read
     assert_eq!(boot.view, Some(at(Level::NEWEST)));
 }
 
-/// Makes a directory look like one of level 1, which has neither marks nor second copies.
-fn lower_to_level_1(path: &Path) {
-    for name in ["FORMAT.copy", "SYNCED", "SYNCED.copy", "SYNCED-MANIFEST", "SYNCED-MANIFEST.copy"]
-    {
-        crate::identity::remove_if_present(&path.join(name)).unwrap();
-    }
-    fs::write(path.join("FORMAT"), "ringkv data directory, format 1\n").unwrap();
-}
-
 #[test]
 fn an_old_directory_is_raised_but_its_view_keeps_its_level() {
     let mut fixture = Fixture::with_replica(1);
@@ -203,6 +193,7 @@ fn a_first_start_interrupted_before_the_format_file_can_be_retried() {
 #[test]
 fn a_store_is_recreated_only_if_the_first_start_did_not_finish() {
     let used = Fixture::new().crash();
+    fs::remove_file(used.path().join("FORMAT.copy")).unwrap();
     fs::rename(used.path().join("FORMAT"), used.path().join("FORMAT.tmp")).unwrap();
     assert_matches!(try_open(used.path()), Err(OpenError::Foreign { .. }));
 

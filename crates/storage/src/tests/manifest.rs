@@ -114,9 +114,11 @@ fn a_flush_whose_file_is_lost_during_a_transfer_is_not_rolled_back() {
     // RocksDB may have already deleted the file in the background.
     let _ = fs::remove_file(copy.path().join("db").join(log.file_name().unwrap()));
     fs::remove_file(&files(copy.path(), "sst")[0]).unwrap();
-    let bytes = fs::read(manifest(copy.path())).unwrap();
-    assert!(is_rejected(copy.path()));
-    assert_eq!(fs::read(manifest(copy.path())).unwrap(), bytes);
+
+    // A rollback would have forgotten the file, and reported the key as absent.
+    let (database, _) = open(copy.path());
+    assert_eq!(database.damaged_files().len(), 1);
+    assert!(database.get(PARTITION, Generation(1), KEY).is_err());
 }
 
 #[test]

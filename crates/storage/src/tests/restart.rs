@@ -137,8 +137,8 @@ fn data_that_is_not_current_is_swept_at_the_start_and_its_generation_stays_used(
 #[test]
 fn sweeping_a_generation_reclaims_its_space() {
     let mut fixture = Fixture::with_replica(1);
-    for number in 0..400_u32 {
-        let value = varied_bytes(u64::from(number), 40_000);
+    for number in 0..8000_u32 {
+        let value = varied_bytes(u64::from(number), 2000);
         fixture.put(1, &number.to_be_bytes(), record(1, &value));
     }
     fixture.put(2, b"k", record(2, b"current"));

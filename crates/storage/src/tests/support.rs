@@ -129,6 +129,15 @@ impl Fixture {
     }
 }
 
+/// Makes a directory look like one of level 1, which has neither marks nor second copies.
+pub fn lower_to_level_1(path: &Path) {
+    for name in ["FORMAT.copy", "SYNCED", "SYNCED.copy", "SYNCED-MANIFEST", "SYNCED-MANIFEST.copy"]
+    {
+        crate::identity::remove_if_present(&path.join(name)).unwrap();
+    }
+    fs::write(path.join("FORMAT"), "ringkv data directory, format 1\n").unwrap();
+}
+
 pub fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     let entries = || fs::read_dir(from).unwrap().map(Result::unwrap);
