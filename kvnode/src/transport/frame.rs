@@ -59,7 +59,7 @@ pub enum FrameKind {
     Requests,
     /// Responses, each with its request's ID.
     Responses,
-    /// A step of the admission exchange that follows the handshake. Since feature level 8.
+    /// A step of the admission exchange that follows the handshake.
     Admission,
 }
 
