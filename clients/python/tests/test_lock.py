@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from cluster import Cluster
-from network import ABSENT, REFUSED, SILENT, TAKEN, Network, refused, stored, value
+from network import ABSENT, REFUSED, SILENT, TAKEN, Network, stored, value
 
 from ringkv import AsyncClient, Client, LockTakenError
 from ringkv._core.contention import QUEUED_MAX, Contention
@@ -133,15 +133,6 @@ def test_a_waiter_notices_that_a_lock_has_expired(client: Client) -> None:
 
     with client.lock("abandoned", wait=30):
         assert time.monotonic() - began < 30
-
-
-def test_in_a_cluster_without_queues_a_waiter_polls_with_writes() -> None:
-    level_too_low = refused(501, "not-implemented", "not_applied", "no")
-    network = Network([TAKEN, value(b"other", 6), level_too_low, stored(9)])
-
-    network.run(lease(network).acquire(None))
-
-    assert [send.request.method for send in network.sent] == ["PUT", "GET", "GET", "PUT"]
 
 
 def test_while_its_queue_fails_a_waiter_polls_with_reads() -> None:

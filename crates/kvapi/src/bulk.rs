@@ -108,9 +108,6 @@ impl Request {
         let mut backoff = Backoff::JOB;
         loop {
             let Err(error) = self.send(&keyed).await else { return Ok(()) };
-            if error.is_idempotency_unsupported() {
-                return self.send(client).await;
-            }
             let is_unknown = error.kind() == ErrorKind::OutcomeUnknown;
             // A node that dies during a request may be restarting.
             let is_restarting =

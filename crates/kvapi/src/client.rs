@@ -274,9 +274,6 @@ struct Shared {
     routes: RwLock<Option<Arc<RouteTable>>>,
     refreshed_after_failure: Mutex<Option<tokio::time::Instant>>,
     refreshing: AtomicBool,
-    /// Whether the cluster supports idempotency keys. Cleared when a node rejects the header as not
-    /// implemented.
-    supports_idempotency_keys: AtomicBool,
     timeline: stamps::Timeline,
     pacer: pacer::Pacer,
     near: Option<NearCache>,
@@ -311,7 +308,6 @@ impl Client {
             refreshed_after_failure: Mutex::default(),
             routes: RwLock::default(),
             refreshing: AtomicBool::new(false),
-            supports_idempotency_keys: AtomicBool::new(true),
             timeline: stamps::Timeline::default(),
             pacer: pacer::Pacer::default(),
         };

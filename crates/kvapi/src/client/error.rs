@@ -78,14 +78,6 @@ impl ClientError {
         self.problem().is_some_and(|problem| problem.code == ProblemCode::AlreadyInitialised)
     }
 
-    /// Whether the cluster does not support idempotency keys yet.
-    pub(crate) fn is_idempotency_unsupported(&self) -> bool {
-        self.problem().is_some_and(|problem| {
-            problem.code == ProblemCode::NotImplemented
-                && problem.detail.contains("Idempotency-Key")
-        })
-    }
-
     /// Whether the request was applied.
     pub fn outcome(&self) -> Outcome {
         match self {

@@ -4,8 +4,6 @@
 //! their outcome is unknown they are retried, and applied once. A plain write does this only on
 //! request, because its outcome often does not matter.
 
-use std::sync::atomic::Ordering;
-
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Response, header};
 use retry::jittered;
@@ -204,8 +202,7 @@ impl Client {
             let is_known = !is_renewed && !results.iter().any(is_open);
             let options = &self.shared.options;
             let is_last = is_last || started.elapsed() + options.backoff_max >= self.deadline;
-            if is_known || is_last || !self.shared.supports_idempotency_keys.load(Ordering::Relaxed)
-            {
+            if is_known || is_last {
                 return Ok(BatchAnswer { results });
             }
 
@@ -327,26 +324,14 @@ impl Client {
         WriteIdentity::new(Some(key.unwrap_or_else(IdempotencyKey::for_one_call)), self.deadline)
     }
 
-    /// Sends a write with an idempotency key. If the cluster does not support idempotency keys, the
-    /// write is resent without a random key, but fails with a caller's key.
+    /// Sends a write with an idempotency key.
     async fn write_idempotent(
         &self,
         mut call: Call,
         identity: &WriteIdentity,
     ) -> Result<Response<Bytes>, ClientError> {
-        let is_supported = &self.shared.supports_idempotency_keys;
-        let is_optional = self.idempotency_key.is_none();
-        if is_optional && !is_supported.load(Ordering::Relaxed) {
-            return self.call_stamped(&call).await;
-        }
-        let effect = std::mem::replace(&mut call.effect, Effect::IdempotentWrite);
-        match self.call_as(&call, Some(identity)).await {
-            Err(error) if is_optional && error.is_idempotency_unsupported() => {
-                is_supported.store(false, Ordering::Relaxed);
-                self.call_stamped(&Call { effect, ..call }).await
-            }
-            result => result,
-        }
+        call.effect = Effect::IdempotentWrite;
+        self.call_as(&call, Some(identity)).await
     }
 
     /// Builds the call of a batch or a transaction.

@@ -19,8 +19,6 @@ from .wire import Answer, Failure, Request, as_bytes, to_base64
 # The first and the longest pause of a waiter that cannot queue. The second also limits a long poll.
 POLL_SECONDS = 0.02
 POLL_SECONDS_MAX = 0.5
-# What a request for the queue returns below feature level 17.
-NO_QUEUE_STATUS = 501
 
 
 @dataclass
@@ -42,7 +40,6 @@ class Lease:
     _ends_at: float = 0.0
     _waiting_since: float = 0.0
     _gives_up_at: float = 0.0
-    _cluster_has_queues: bool = True
 
     @property
     def is_held(self) -> bool:
@@ -120,9 +117,6 @@ class Lease:
         """Waits without writing, until the next attempt may succeed or is the last."""
         while not (yield from self._wait_in_queue()):
             yield Sleep(min(backoff.next_delay(), self._seconds_left))
-            if not self._cluster_has_queues:
-                # Older clients poll with writes, and would take the lock between a read and a write.
-                return
 
             holder = yield from self._holder()
             if holder is None or holder.data == self.owner:
@@ -137,9 +131,6 @@ class Lease:
                 return False
 
             reply = yield from self._poll_queue()
-            self._cluster_has_queues = not (
-                isinstance(reply, Answer) and reply.status == NO_QUEUE_STATUS
-            )
             if not isinstance(reply, Answer) or reply.status != 200:
                 locks.note(as_bytes(self.key), self.nodes.clock(), is_contended=False)
                 return False

@@ -43,19 +43,6 @@ async fn failures_that_need_an_operator_are_not_retried() {
 }
 
 #[tokio::test]
-async fn an_older_cluster_gets_no_idempotency_key() {
-    let node = MockNode::start("n1").await;
-    node.reply(|request, _| match request.headers.contains_key(IDEMPOTENCY_KEY) {
-        true => {
-            let problem = Problem::new(ProblemCode::NotImplemented, "Idempotency-Key");
-            Reply::Respond(problem.to_response(0))
-        }
-        false => result(None),
-    });
-    write(&node).await.expect("the write is sent without a key");
-}
-
-#[tokio::test]
 async fn a_write_waits_longer_after_an_overload() {
     let node = MockNode::start("n1").await;
     node.reply(|_, before| result((before == 0).then_some(ProblemCode::Overloaded)));

@@ -189,26 +189,3 @@ async fn an_operation_rejected_on_a_retry_may_have_been_applied_earlier() {
     let client = Client::connect(&cluster.endpoints(), short()).await.expect("up");
     assert_eq!(batch_of_three(&client).await, [Applied, Unknown, NotApplied]);
 }
-
-#[tokio::test]
-async fn writes_to_an_older_cluster_omit_the_idempotency_key() {
-    let _clock = TestClock::idle_time();
-
-    let cluster = MockCluster::start().await;
-    for node in &cluster.nodes {
-        let name = node.name;
-        node.reply(move |seen, _| match seen.headers.get(crate::headers::IDEMPOTENCY_KEY) {
-            Some(_) => {
-                let detail = "the header `Idempotency-Key`: not implemented in this version";
-                let problem = Problem::new(ProblemCode::NotImplemented, detail);
-                Reply::Respond(problem.to_response(1))
-            }
-            None => Reply::Respond(acknowledged(name, 4)),
-        });
-    }
-    let client = cluster.client().await;
-    for calls in [2, 3] {
-        assert_eq!(create(&client).await.expect("acknowledged").version, Some(4));
-        assert_eq!(cluster.calls(), calls);
-    }
-}

@@ -99,18 +99,6 @@ async fn a_handle_sends_its_own_key_window_and_deadline() {
 }
 
 #[tokio::test]
-async fn a_callers_key_is_not_dropped_for_a_cluster_that_does_not_support_it() {
-    let cluster = cluster_with(|_| {
-        let detail = "the header `Idempotency-Key` needs feature level 3";
-        Reply::Respond(Problem::new(ProblemCode::NotImplemented, detail).to_response(0))
-    })
-    .await;
-    let client = cluster.client().await.with_idempotency_key(IdempotencyKey::new("k").unwrap());
-    assert_eq!(put(&client).await.unwrap_err().kind(), ErrorKind::Invalid);
-    assert_eq!(writes(&cluster).len(), 1);
-}
-
-#[tokio::test]
 async fn options_that_cannot_apply_are_rejected_before_any_request() {
     for text in ["", "two words", "caf\u{e9}", &"k".repeat(65)] {
         assert!(IdempotencyKey::new(text).is_err(), "{text:?}");
