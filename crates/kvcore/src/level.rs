@@ -58,7 +58,7 @@ impl Level {
     pub const RAISED_VERSIONS: Self = Self(19);
     /// A group of pipelined Redis commands can contain scripts and transactions.
     pub const PIPELINED_TRANSACTIONS: Self = Self(19);
-    /// An atomic read or write can have [`Limits::ATOMIC_KEYS_MAX`] keys.
+    /// An atomic read or write can have [`Limits::ATOMIC_KEYS_MAX`] keys in one partition, or as many partitions.
     ///
     /// [`Limits::ATOMIC_KEYS_MAX`]: crate::partition::Limits::ATOMIC_KEYS_MAX
     pub const LARGE_ATOMIC_REQUESTS: Self = Self(19);

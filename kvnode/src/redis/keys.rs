@@ -21,6 +21,7 @@ use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::quotas::Quotas;
 use crate::frontend::response_memory::ResponseMemory;
 use crate::frontend::state::Frontend;
+use crate::legacy::atomic::fits_level_18;
 use crate::replica::sizes::check_key;
 use crate::router::RequestOptions;
 use crate::router::reads::{Charge, Item, Items, Omit, Part, Read};
@@ -258,7 +259,11 @@ impl<'a> Keys<'a> {
         checked.map_err(|error| request_error_reply(self.frontend, error))?;
 
         let only_new = multi_set.only_new;
-        let parts = multi_set.parts(cross_tag, Limits::atomic_keys_max(self.level()))?;
+        let parts = multi_set.parts(cross_tag, self.part_keys_max(cross_tag))?;
+        for writes in &parts {
+            self.check_spread(writes.iter().map(|write| &write.key))?;
+        }
+
         // A split command can have any number of parts, so each gets a timeout of its own.
         let is_split = parts.len() > 1;
         let write = |writes| async move {
@@ -272,10 +277,30 @@ impl<'a> Keys<'a> {
         merge_parts(results.collect().await)?.pop().ok_or_else(unexpected_result)
     }
 
-    /// Returns the cluster's feature level. Without a cluster, a command fails later.
-    pub fn level(&self) -> Level {
-        let views = self.frontend.service().views();
-        views.with(|view| view.map_or(Level::NEWEST, |view| view.state.level))
+    /// Returns how many keys an atomic part can have. Without transactions, they are in one partition.
+    pub fn part_keys_max(&self, cross_tag: CrossTag) -> usize {
+        let level = self.frontend.service().views().with(|view| Some(view?.state.level));
+        let level = level.filter(|_| cross_tag != CrossTag::Atomic);
+        level.map_or(Limits::ATOMIC_KEYS_MAX, Limits::atomic_keys_max)
+    }
+
+    /// Checks that every node accepts its share of an atomic part.
+    pub fn check_spread<'k>(
+        &self,
+        keys: impl ExactSizeIterator<Item = &'k Bytes>,
+    ) -> Result<(), Reply> {
+        const MAX: usize = Limits::BATCH_MAX;
+        if keys.len() > MAX
+            && let Some(view) = self.frontend.service().view()
+            && view.state.level < Level::LARGE_ATOMIC_REQUESTS
+            && !fits_level_18(keys.map(|key| view.ring.partition_of(key)))
+        {
+            return Err(Reply::error(format_args!(
+                "until you run `kvctl upgrade finish`, an atomic command can have at most {MAX} keys \
+                 in one partition, and at most {MAX} partitions: send several commands"
+            )));
+        }
+        Ok(())
     }
 }
 

@@ -6,10 +6,8 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use kvapi::batch::BATCH_BYTES_MAX;
-use kvcore::Level;
 use kvcore::partition::Limits;
 use kvcore::transaction::driver::ResponseBuffer;
-use kvredis::multi::CrossTag;
 use kvredis::multi_key::{Part, deleted, split};
 use kvredis::operation::{Lookup, OperationKind, PartialRead};
 use kvredis::{Combine, Event, Operation, Reply};
@@ -41,22 +39,10 @@ impl MultiKey<'_> {
         reserved: &mut Option<Permit>,
     ) -> Result<Reply, Reply> {
         operations.iter().try_for_each(|operation| self.keys.require_operation(operation))?;
-        let parts = self.split(&operations)?;
+        let cross_tag = self.server.options.cross_tag;
+        let parts = split(&operations, cross_tag, self.keys.part_keys_max(cross_tag))?;
+        parts.iter().try_for_each(|part| self.keys.check_spread(part.keys.iter()))?;
         self.run_parts((&operations, combine), parts, quotas, reserved).await
-    }
-
-    fn split(&self, operations: &[Operation]) -> Result<Vec<Part>, Reply> {
-        let level = self.keys.level();
-        let is_write = operations.iter().any(Operation::writes);
-        let keys_max = Limits::atomic_keys_max(level);
-
-        match split(operations, self.server.options.cross_tag, keys_max) {
-            // Until an upgrade is finished, a read that version 0.6.0 splits must not fail.
-            Err(_) if !is_write && level < Level::LARGE_ATOMIC_REQUESTS => {
-                split(operations, CrossTag::Split, keys_max)
-            }
-            parts => parts,
-        }
     }
 
     async fn run_parts(

@@ -24,8 +24,8 @@ impl Limits {
     /// The upper bound for the configurable value size limit.
     pub const VALUE_BYTES_CEILING: usize = 16 << 20;
 
-    /// Returns the maximum number of keys in an atomic request that every node of a cluster at
-    /// `level` accepts.
+    /// Returns how many keys of one partition every node of a cluster at `level` accepts in an
+    /// atomic request.
     #[must_use]
     pub fn atomic_keys_max(level: Level) -> usize {
         if level >= Level::LARGE_ATOMIC_REQUESTS { Self::ATOMIC_KEYS_MAX } else { Self::BATCH_MAX }

@@ -1,9 +1,10 @@
 //! A write of many keys takes a few syncs, also under a rate limit, and is atomic or rejected.
 
 use std::cell::Cell;
+use std::path::Path;
 
 use anyhow::ensure;
-use integration_tests::cluster::{Cluster, READY_DEADLINE};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::plans::kvctl_ok;
 use integration_tests::redis::Redis;
 use integration_tests::wait::wait_for;
@@ -57,6 +58,39 @@ async fn mset_and_del_take_a_few_syncs_up_to_their_limits_and_fail_beyond() -> a
     cluster.finish()
 }
 
+/// Sets and deletes keys, while a reader must find all keys of a sample or none.
+async fn check_atomic(
+    writer: &mut Redis,
+    reader: &mut Redis,
+    keys: &[String],
+    sample: &[String],
+) -> anyhow::Result<()> {
+    let all = format!(":{}", sample.len());
+    let saw_none = Cell::new(false);
+    let saw_all = Cell::new(false);
+    let is_over = Cell::new(false);
+
+    let write = async {
+        let mut rounds = 0;
+        while rounds < 3 || !saw_none.get() || !saw_all.get() {
+            ensure!(rounds < 50, "the reader has not seen both states");
+            set_and_delete(writer, keys).await?;
+            rounds += 1;
+        }
+        is_over.set(true);
+        anyhow::Ok(())
+    };
+    let read = async {
+        while !is_over.get() {
+            let found = call(reader, "EXISTS", sample).await?;
+            ensure!(found == ":0" || found == all, "a reader has found {found} keys");
+            if found == all { &saw_all } else { &saw_none }.set(true);
+        }
+        anyhow::Ok(())
+    };
+    tokio::try_join!(write, read).map(drop)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_sees_a_part_of_the_largest_mset_or_del() -> anyhow::Result<()> {
     let (cluster, mut writer) = start(16, &[]).await?;
@@ -64,30 +98,7 @@ async fn nobody_sees_a_part_of_the_largest_mset_or_del() -> anyhow::Result<()> {
 
     for keys in ["{t}#", "k#"].map(|pattern| numbered(pattern, KEYS_MAX)) {
         let sample: Vec<_> = keys.iter().step_by(101).cloned().collect();
-        let all = format!(":{}", sample.len());
-        let saw_none = Cell::new(false);
-        let saw_all = Cell::new(false);
-        let is_over = Cell::new(false);
-
-        let write = async {
-            let mut rounds = 0;
-            while rounds < 3 || !saw_none.get() || !saw_all.get() {
-                ensure!(rounds < 50, "the reader has not seen both states");
-                set_and_delete(&mut writer, &keys).await?;
-                rounds += 1;
-            }
-            is_over.set(true);
-            anyhow::Ok(())
-        };
-        let read = async {
-            while !is_over.get() {
-                let found = call(&mut reader, "EXISTS", &sample).await?;
-                ensure!(found == ":0" || found == all, "a reader has found {found} keys");
-                if found == all { &saw_all } else { &saw_none }.set(true);
-            }
-            anyhow::Ok(())
-        };
-        tokio::try_join!(write, read)?;
+        check_atomic(&mut writer, &mut reader, &keys, &sample).await?;
     }
     cluster.finish()
 }
@@ -175,5 +186,58 @@ async fn limits_cost_nothing_until_they_are_reached_and_are_then_exact() -> anyh
     redis.expect("GET free/{u}last -> 39\nGET none/{u}1 -> $-1").await?;
     let stored = call(&mut redis, "EXISTS", &numbered("slow/{u}#", 100)).await?;
     ensure!(stored == format!(":{}", applied("slow/")), "{stored} keys after {replies:?}");
+    cluster.finish()
+}
+
+mod from_268dc24 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_large_command_is_atomic_or_rejected_beside_older_nodes() -> anyhow::Result<()> {
+        Box::pin(super::check_beside(&released_binary("kvnode", "268dc24")?)).await
+    }
+}
+
+/// Sends large commands through the only upgraded node of three.
+async fn check_beside(old: &Path) -> anyhow::Result<()> {
+    let options = ClusterOptions {
+        partitions: 16,
+        serves_redis: true,
+        is_secure: false,
+        ..ClusterOptions::default()
+    };
+    let cluster = Cluster::start_without_bootstrap(options).await?;
+    for index in [1, 2] {
+        let older = cluster.node(index);
+        older.terminate(READY_DEADLINE).await?;
+        older.set_binary(old);
+        older.start()?;
+        cluster.wait_status(index, "/livez", 200).await?;
+    }
+    cluster.bootstrap().await?;
+    cluster.wait_ready().await?;
+
+    let mut redis = connect(&cluster, 0).await?;
+    let mut reader = connect(&cluster, 0).await?;
+    wait_for("all partitions", READY_DEADLINE, async || {
+        redis.expect("DBSIZE -> :0").await.map_err(|error| error.to_string())
+    })
+    .await?;
+    let keys = numbered("k#", KEYS_MAX);
+    check_atomic(&mut redis, &mut reader, &keys, &keys[..1500]).await?;
+
+    ensure!(mset(&mut redis, &keys, "v").await? == "+OK");
+    ensure!(
+        call(&mut redis, "MGET", &keys).await?
+            == format!("[{}]", ["v"].repeat(KEYS_MAX).join(", "))
+    );
+
+    let one_tag = numbered("{t}#", 1001);
+    set_and_delete(&mut redis, &one_tag[..1000]).await?;
+    let mut rejections = vec![mset(&mut redis, &one_tag, "v").await?];
+    for command in ["DEL", "MGET", "EXISTS"] {
+        rejections.push(call(&mut redis, command, &one_tag).await?);
+    }
+    ensure!(rejections.iter().all(|it| it.contains("kvctl upgrade finish")), "{rejections:?}");
     cluster.finish()
 }
