@@ -91,52 +91,36 @@ impl Default for DiskReads {
     }
 }
 
-/// The response to an executed write.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct WriteResponse {
-    pub outcome: WriteOutcome,
-}
+/// Traces an applied command's timings, and turns a `ReadOnly` outcome into a rejection.
+pub(crate) fn written(
+    outcome: WriteOutcome,
+    timings: Option<WriteTimings>,
+) -> Result<WriteOutcome, Rejection> {
+    if let Some(timings) = timings {
+        timings.trace();
+    }
 
-impl WriteResponse {
-    /// Builds the response from an applied command's outcome. A `ReadOnly` outcome becomes a
-    /// rejection.
-    pub fn of(outcome: WriteOutcome, timings: Option<WriteTimings>) -> Result<Self, Rejection> {
-        if let Some(timings) = timings {
-            timings.trace();
-        }
-
-        match outcome {
-            WriteOutcome::ReadOnly { until_ms } => Err(Rejection::ReadOnly { until_ms }),
-            outcome => Ok(Self { outcome }),
-        }
+    match outcome {
+        WriteOutcome::ReadOnly { until_ms } => Err(Rejection::ReadOnly { until_ms }),
+        outcome => Ok(outcome),
     }
 }
 
 impl LocalStore {
-    /// Executes a write and waits until it is applied.
+    /// Executes a command while its stamp is valid, and waits until it is applied.
     pub async fn write(
-        &self,
-        partition: PartitionId,
-        command: Command,
-        deadline: Instant,
-    ) -> Result<WriteResponse, Rejection> {
-        self.write_stamped(partition, command, None, deadline).await
-    }
-
-    /// Like [`LocalStore::write`], but the command takes effect only while its stamp is valid.
-    pub async fn write_stamped(
         &self,
         partition: PartitionId,
         mut command: Command,
         stamp: Option<Stamp>,
         deadline: Instant,
-    ) -> Result<WriteResponse, Rejection> {
+    ) -> Result<WriteOutcome, Rejection> {
         command.limit_values(self.value_bytes_max);
         let (reply, receiver) = ReplyTo::task(self.admit(partition, &command, deadline).await?);
         let reply = reply.with_deadline(lock_deadline(&command, deadline)).with_stamp(stamp);
         self.submit(partition, command, reply);
         match self.wait_for_reply(receiver, deadline).await? {
-            (Reply::Written(outcome), timings) => WriteResponse::of(outcome, timings),
+            (Reply::Written(outcome), timings) => written(outcome, timings),
             (reply, _) => Err(reply.into_rejection()),
         }
     }

@@ -38,7 +38,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
 use super::scripts::PooledInterpreter;
-use super::store::{LocalStore, WriteResponse};
+use super::store::{LocalStore, written};
 use crate::core_handle::ReplyTo;
 use crate::observability::rejections;
 use crate::runtime::{clock, stall};
@@ -357,7 +357,7 @@ impl LocalStore {
 
         let Some(receiver) = proposed.transpose()? else { return validated.unwrap_or(Ok(true)) };
         let outcome = match self.wait_for_reply(receiver, deadline).await? {
-            (Reply::Written(outcome), spent) => WriteResponse::of(outcome, spent)?.outcome,
+            (Reply::Written(outcome), spent) => written(outcome, spent)?,
             (reply, _) => return Err(reply.into_rejection()),
         };
         match outcome {

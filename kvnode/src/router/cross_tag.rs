@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use kvcore::Overload;
 use kvcore::partition::transaction::Failure;
-use kvcore::partition::{Action, Condition, Record, Write, WriteResult};
+use kvcore::partition::{Action, Record, Write, WriteResult};
 use kvcore::transaction::driver::{self, Allowance, ListMode, ListRead, ReservationGuard};
 use kvcore::transaction::reads::KeyRequest;
 use kvcore::transaction::{self, Outcome};
@@ -265,11 +265,11 @@ impl<'a> Run<'a> {
     /// Locks the keys of the last attempt, and reads them again. Returns `false` if their values are
     /// too large for that, or if there is no disk space for the locks.
     async fn reserve(&mut self) -> Result<bool, Setback> {
-        let operation = |key: &Bytes| Write {
-            key: key.clone(),
-            action: if self.to_read.contains(key) { Action::Read } else { Action::Check },
-            condition: Condition::Always,
-            idempotency_key: None,
+        let operation = |key: &Bytes| {
+            Write::unconditional(
+                key.clone(),
+                if self.to_read.contains(key) { Action::Read } else { Action::Check },
+            )
         };
         let operations = self.to_lock.iter().map(operation).collect();
         let (results, reservation) =

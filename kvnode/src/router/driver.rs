@@ -156,10 +156,7 @@ impl Cluster for Router {
         stamp: Option<Stamp>,
         deadline: Instant,
     ) -> Result<WriteOutcome, RequestError> {
-        Ok(self
-            .call_leader(partition, Write { partition, command, stamp }, deadline)
-            .await?
-            .outcome)
+        self.call_leader(partition, Write { partition, command, stamp }, deadline).await
     }
 
     async fn read_snapshots(

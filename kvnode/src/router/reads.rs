@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvcore::GroupId;
 use kvcore::list::List;
-use kvcore::partition::{Action, Condition, Record, RecordError, Write, WriteResult};
+use kvcore::partition::{Action, Record, RecordError, Write, WriteResult};
 use kvcore::read_gate::ReadTicket;
 use kvcore::routing::reads;
 use kvcore::transaction::driver::{
@@ -335,12 +335,7 @@ impl Router {
         allowance: &Allowance,
     ) -> Result<ListRecords, RequestError> {
         let _in_use = self.coordination.conflicts.begin(&self.ticket, keys.iter());
-        let get = |key: &Bytes| Write {
-            key: key.clone(),
-            action: Action::Read,
-            condition: Condition::Always,
-            idempotency_key: None,
-        };
+        let get = |key: &Bytes| Write::unconditional(key.clone(), Action::Read);
         let gets = keys.iter().map(get).collect();
 
         let results = match driver::read(self, gets, values, allowance).await? {

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::hold_budget::{HoldCall, HoldVerdict};
-use kvcore::partition::Command;
+use kvcore::partition::{Command, WriteOutcome};
 use kvcore::read_gate::ReadTicket;
 use kvcore::routing::Policy;
 use kvcore::stamp::Stamp;
@@ -13,7 +13,7 @@ use kvcore::{GroupId, Rejection, stall};
 use placement::{NodeId, PartitionId};
 
 use crate::rate_limits::RatesByPrefix;
-use crate::replica::store::{LocalStore, WriteResponse};
+use crate::replica::store::{LocalStore, written};
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::rpc::reads::{ReadConsistency, ReplicaRead};
 
@@ -52,7 +52,7 @@ pub(super) struct Write {
 }
 
 impl Request for Write {
-    type Response = WriteResponse;
+    type Response = WriteOutcome;
 
     fn policy(&self) -> Policy {
         Policy::of_command(&self.command)
@@ -66,8 +66,8 @@ impl Request for Write {
         self,
         store: &LocalStore,
         deadline: Instant,
-    ) -> Result<WriteResponse, Rejection> {
-        store.write_stamped(self.partition, self.command, self.stamp, deadline).await
+    ) -> Result<WriteOutcome, Rejection> {
+        store.write(self.partition, self.command, self.stamp, deadline).await
     }
 
     fn to_peer(self) -> PeerRequest {
@@ -78,12 +78,10 @@ impl Request for Write {
         }
     }
 
-    fn from_peer(response: PeerResponse) -> Result<WriteResponse, Rejection> {
+    fn from_peer(response: PeerResponse) -> Result<WriteOutcome, Rejection> {
         match response {
-            PeerResponse::Written(outcome) => WriteResponse::of(outcome, None),
-            PeerResponse::WrittenSlowly { outcome, timings } => {
-                WriteResponse::of(outcome, Some(timings))
-            }
+            PeerResponse::Written(outcome) => written(outcome, None),
+            PeerResponse::WrittenSlowly { outcome, timings } => written(outcome, Some(timings)),
             other => Err(other.into_rejection()),
         }
     }

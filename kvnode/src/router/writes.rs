@@ -44,8 +44,8 @@ impl Router {
         let key = check_command(&command, self.store.value_bytes_max)?;
         let partition = self.partition_of(key.ok_or(RequestError::KeyLength { bytes: 0 })?)?;
         let group = GroupId::of_partition(partition);
-        let (written, node) =
+        let (outcome, node) =
             self.route(group, Write { partition, command, stamp }, options).await?;
-        Ok(self.served(written.outcome, partition, node, None))
+        Ok(self.served(outcome, partition, node, None))
     }
 }

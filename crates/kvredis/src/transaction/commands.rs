@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvcore::cluster::Scopes;
-use kvcore::partition::{Action, Condition, Limits, Write};
+use kvcore::partition::{Action, Limits, Write};
 use placement::share_tag;
 
 use super::edits::edit;
@@ -273,12 +273,7 @@ impl Executor<'_, '_> {
             _ => record.value,
         };
 
-        let write = |key: &Bytes, action| Write {
-            key: key.clone(),
-            action,
-            condition: Condition::Always,
-            idempotency_key: None,
-        };
+        let write = |key: &Bytes, action| Write::unconditional(key.clone(), action);
         let put = Action::Put { value, content_type: record.content_type, lifetime };
         let mut writes = vec![write(&to, put)];
         writes.extend(is_rename.then(|| write(&from, Action::Delete)));

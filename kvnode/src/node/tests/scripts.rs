@@ -35,7 +35,7 @@ async fn scripts_that_wait_for_a_lock_do_not_hold_up_a_script_on_a_free_key() {
         priority: None,
     };
     let lock = Command::Transaction(TransactionCommand::Prepare(Box::new(prepare)));
-    router.store().write(partition, lock, within(TIMEOUT).deadline).await.unwrap();
+    router.store().write(partition, lock, None, within(TIMEOUT).deadline).await.unwrap();
     let eval = |script: &'static str, key: &'static str| {
         let words = ["EVAL", script, "1", key].map(Bytes::from).to_vec();
         let steps = vec![Step { database: Default::default(), words }];

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kvcore::partition::transaction::{
     self, Commit, Prepare, Priority, TransactionCommand, TransactionId,
 };
-use kvcore::partition::{Action, Command, Condition, Limits, Write};
+use kvcore::partition::{Action, Command, Limits, Write};
 use kvcore::transaction::recovery::LOCK_TTL;
 use kvcore::transaction::serve;
 use kvredis::transaction::{Transaction, Verdict};
@@ -71,12 +71,7 @@ impl LocalStore {
             return None;
         }
 
-        let check = |key| Write {
-            key,
-            action: Action::Check,
-            condition: Condition::Always,
-            idempotency_key: None,
-        };
+        let check = |key| Write::unconditional(key, Action::Check);
         let timestamp_ms = self.context().now_ms;
         let id = TransactionId { timestamp_ms, random: rand::random() };
         let prepare = Prepare {
@@ -92,7 +87,7 @@ impl LocalStore {
 
         // The round's conditions keep it safe if this fails.
         let command = Command::Transaction(TransactionCommand::Prepare(Box::new(prepare)));
-        let _ = self.write(partition, command, deadline).await;
+        let _ = self.write(partition, command, None, deadline).await;
         Some(id)
     }
 
