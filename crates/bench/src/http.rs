@@ -53,17 +53,21 @@ impl Connection {
     }
 }
 
-/// The response to a `POST` that does not end, such as a watch. It uses HTTP/1.0, so that no chunk
+/// A response that does not end, such as a watch. It uses HTTP/1.0, so that no chunk
 /// header splits a line.
 pub struct Stream(BufReader<TcpStream>);
 
 impl Stream {
+    /// Sends a `POST`, or a `GET` if the body is empty.
     pub fn open(address: &str, path: &str, body: &str) -> Result<Self> {
         let mut socket = TcpStream::connect(address)?;
         socket.set_read_timeout(Some(TIMEOUT))?;
 
-        let head =
-            format!("POST {path} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {}", body.len());
+        let method = if body.is_empty() { "GET" } else { "POST" };
+        let head = format!(
+            "{method} {path} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {}",
+            body.len()
+        );
         socket.write_all(format!("{head}\r\n\r\n{body}").as_bytes())?;
         Ok(Self(BufReader::new(socket)))
     }
