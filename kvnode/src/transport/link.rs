@@ -217,13 +217,17 @@ async fn dial_directly(
     let claimed = local.claimed_address(node).filter(|it| Some(it) != address.as_ref());
     let mut dialled = Err(ConnectError::UnknownNode { node });
     for address in [claimed, address].into_iter().flatten() {
-        dialled = dial(local, &address, Some(node), channel).await;
-        match dialled {
-            Ok(_) => break,
-            Err(ConnectError::TimedOut { .. }) => {
-                local.admissions().note_dial_timeout(node, &address)
-            }
-            Err(_) => {}
+        let error = match dial(local, &address, Some(node), channel).await {
+            Ok(connection) => return Ok(connection),
+            Err(error) => error,
+        };
+        if matches!(error, ConnectError::TimedOut { .. }) {
+            local.admissions().note_dial_timeout(node, &address);
+        }
+
+        // An old member that has moved is not at its registered address.
+        if !matches!(dialled, Err(ConnectError::BelowFloor(_))) {
+            dialled = Err(error);
         }
     }
     dialled

@@ -285,6 +285,11 @@ impl Connection {
         let checked = check_name(&self.local, cert_name.as_ref(), &hello.name, first.sender.node);
         checked.map_err(Closed::Untrusted)?;
         let verdict = check_hello(&self.local, &first, &hello);
+        if verdict == Err(HelloRejection::BelowFloor) {
+            // The member cannot register a new address, and `status` names only nodes that are dialed.
+            self.local.note_address(first.sender.node, &hello.peer_address);
+            self.local.note_handshake(first.sender.node);
+        }
         let response = match &verdict {
             Ok(()) => HelloResponse::Accepted { name: self.local.registration().name.clone() },
             Err(rejection) => HelloResponse::Rejected(rejection.clone()),
