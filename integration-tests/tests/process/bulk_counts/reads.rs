@@ -14,7 +14,13 @@ use crate::transactions::session::{Session, get};
 
 pub(super) const KEYS_MAX: usize = 10_000;
 
-pub(super) async fn start(partitions: u32, arguments: &[&str]) -> anyhow::Result<(Cluster, Redis)> {
+pub(super) /// Returns the limit on the peer requests of some rounds of reads. A round asks two other leaders, and
+/// up to two voters for this node's confirmation. The rest is for background work.
+const fn requests_of_rounds(rounds: u64) -> u64 {
+    4 * rounds + 8
+}
+
+async fn start(partitions: u32, arguments: &[&str]) -> anyhow::Result<(Cluster, Redis)> {
     let options = ClusterOptions {
         partitions,
         arguments: arguments.iter().map(ToString::to_string).collect(),
@@ -124,8 +130,9 @@ async fn gets_share_their_requests_at_any_size_of_the_values() -> anyhow::Result
     let (cluster, mut redis) = start(16, &[]).await?;
 
     // The last values exceed one response.
-    let rows = [(1000, 1000, 8), (1000, 1300, 12), (1000, 2000, 12), (1000, 10_000, 12)];
-    for (keys, value_bytes, requests_max) in rows.into_iter().chain([(300, 100_000, 50)]) {
+    let rows = [(1000, 1000, 2), (1000, 1300, 3), (1000, 2000, 3), (1000, 10_000, 3)];
+    for (keys, value_bytes, rounds) in rows.into_iter().chain([(300, 100_000, 14)]) {
+        let requests_max = requests_of_rounds(rounds);
         let keys = numbered(&format!("{value_bytes}/#"), keys);
         let value = "v".repeat(value_bytes);
         set_all(&mut redis, &keys, &value).await?;
@@ -149,7 +156,7 @@ async fn a_multi_key_read_takes_two_passes_up_to_its_limit() -> anyhow::Result<(
         set_all(&mut redis, &keys, "v").await?;
 
         for count in [1000, 1001, KEYS_MAX] {
-            check_multi_key_reads(&cluster, &mut redis, &keys[..count], 8).await?;
+            check_multi_key_reads(&cluster, &mut redis, &keys[..count], requests_of_rounds(2)).await?;
         }
         for command in ["MGET", "EXISTS"] {
             let reply = call(&mut redis, command, &keys).await?;
@@ -166,7 +173,7 @@ async fn a_split_read_has_no_limit_and_shares_its_requests() -> anyhow::Result<(
     for pattern in ["k#", "{t}#"] {
         let keys = numbered(pattern, KEYS_MAX + 1);
         set_all(&mut redis, &keys, "v").await?;
-        check_multi_key_reads(&cluster, &mut redis, &keys, 44).await?;
+        check_multi_key_reads(&cluster, &mut redis, &keys, requests_of_rounds(11)).await?;
     }
     cluster.finish()
 }
