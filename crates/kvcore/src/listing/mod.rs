@@ -23,7 +23,7 @@ use crate::partition::RecordError;
 
 /// A window of several partitions is sized for at least this many keys. Below that, a second request
 /// costs more than the extra keys.
-const WINDOW_KEYS_MIN: u32 = 64;
+const WINDOW_KEYS_MIN: u32 = 32;
 /// A window with too many keys shrinks to the partitions of one in this many of the keys found.
 const WINDOW_SHRINK: usize = 8;
 
