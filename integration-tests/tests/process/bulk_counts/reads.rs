@@ -14,13 +14,13 @@ use crate::transactions::session::{Session, get};
 
 pub(super) const KEYS_MAX: usize = 10_000;
 
-pub(super) /// Returns the limit on the peer requests of some rounds of reads. A round asks two other leaders, and
+/// Returns the limit on the peer requests of some rounds of reads. A round asks two other leaders, and
 /// up to two voters for this node's confirmation. The rest is for background work.
 const fn requests_of_rounds(rounds: u64) -> u64 {
     4 * rounds + 8
 }
 
-async fn start(partitions: u32, arguments: &[&str]) -> anyhow::Result<(Cluster, Redis)> {
+pub(super) async fn start(partitions: u32, arguments: &[&str]) -> anyhow::Result<(Cluster, Redis)> {
     let options = ClusterOptions {
         partitions,
         arguments: arguments.iter().map(ToString::to_string).collect(),
@@ -156,7 +156,8 @@ async fn a_multi_key_read_takes_two_passes_up_to_its_limit() -> anyhow::Result<(
         set_all(&mut redis, &keys, "v").await?;
 
         for count in [1000, 1001, KEYS_MAX] {
-            check_multi_key_reads(&cluster, &mut redis, &keys[..count], requests_of_rounds(2)).await?;
+            check_multi_key_reads(&cluster, &mut redis, &keys[..count], requests_of_rounds(2))
+                .await?;
         }
         for command in ["MGET", "EXISTS"] {
             let reply = call(&mut redis, command, &keys).await?;
