@@ -29,7 +29,7 @@ use kvcore::stamp::{Stamp, TimelineTime};
 use kvcore::{Level, Version};
 use kvredis::Reply;
 use kvredis::script::{Script, ScriptId};
-use kvredis::transaction::{Scope, Transaction, Verdict};
+use kvredis::transaction::{Transaction, Verdict};
 use placement::{Epoch, NodeId, NodeName, PartitionId};
 use thiserror::Error;
 
@@ -40,7 +40,7 @@ use crate::rate_limits::Limiter;
 use crate::router::contents::{Contents, ContentsRequest, WantedChanges};
 use crate::router::cuts::{CutOutcome, WantedCut};
 use crate::router::reads::{Items, Read};
-use crate::router::{KeyPage, Located, RequestOptions, Served};
+use crate::router::{KeyPage, Located, RequestOptions, Served, Site};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
 use crate::rpc::error::RequestError;
@@ -182,25 +182,8 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
     fn transact(
         &self,
         transaction: Transaction,
+        site: Site,
         options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
-
-    /// Runs a transaction on this node instead of a leader.
-    fn transact_here(
-        &self,
-        transaction: Transaction,
-        scope: Scope,
-        deadline: Instant,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
-
-    /// Makes one attempt to run a transaction on any keys. If the keys are in use or their values are
-    /// large, the verdict is [`Verdict::Contended`].
-    fn transact_once(
-        &self,
-        transaction: Transaction,
-        deadline: Instant,
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
 

@@ -122,8 +122,8 @@ impl Transaction {
     #[must_use]
     pub fn keys_to_read(&self, now_ms: u64) -> BTreeSet<Bytes> {
         let mut keys: BTreeSet<_> = self.watched.iter().map(|(key, _)| key.clone()).collect();
-        for Step { database, words } in &self.steps {
-            match parse(words, Origin { now_ms, database: *database }) {
+        for (call, _) in self.parse_steps(now_ms) {
+            match call {
                 Ok(Call::Key(operation)) if operation.is_blind_write() => {}
                 Ok(Call::MultiSet(multi_set)) if !multi_set.only_new => {}
                 Ok(call) => keys.extend(call.key_uses().into_iter().map(|it| it.key.clone())),
@@ -137,13 +137,7 @@ impl Transaction {
     /// Returns the keys that the commands name. A script may use others.
     #[must_use]
     pub fn named_keys(&self, now_ms: u64) -> Vec<Bytes> {
-        let mut keys = Vec::new();
-        for Step { database, words } in &self.steps {
-            if let Ok(call) = parse(words, Origin { now_ms, database: *database }) {
-                keys.extend(call.key_uses().into_iter().map(|it| it.key.clone()));
-            }
-        }
-        keys
+        keys_of(&self.parse_steps(now_ms)).cloned().collect()
     }
 
     /// Parses the steps. An `EVALSHA` gets the script of an earlier step, so a group has each text once.
@@ -396,7 +390,9 @@ impl<'a> Round<'a> {
         guard: &Guard<'_>,
     ) -> Result<Verdict, Stop> {
         let (scope, anchor) = match (self.scope, segment) {
-            (Scope::AnyKeys, Some(Segment::Atomic(_))) => (Scope::OneTag, first_key(&steps)),
+            (Scope::AnyKeys, Some(Segment::Atomic(_))) => {
+                (Scope::OneTag, keys_of(&steps).next().cloned())
+            }
             (scope, _) => (scope, transaction.anchor.clone()),
         };
         let mut executor = Executor {
@@ -435,10 +431,8 @@ impl<'a> Round<'a> {
             replies.push(reply);
         }
 
-        match segment {
-            None => executor.workspace.end_atomic_transaction(),
-            Some(Segment::Atomic(_)) => executor.workspace.end_pipelined_transaction(),
-            Some(Segment::Commands(_)) => {}
+        if !matches!(segment, Some(Segment::Commands(_))) {
+            executor.workspace.end_atomic_transaction(segment.is_some());
         }
         executor.workspace.close_all();
         executor.workspace.check_size()?;
@@ -459,8 +453,9 @@ impl<'a> Round<'a> {
     }
 }
 
-fn first_key(steps: &[ParsedStep]) -> Option<Bytes> {
-    steps.iter().find_map(|(call, _)| Some(call.as_ref().ok()?.key_uses().first()?.key.clone()))
+fn keys_of(steps: &[ParsedStep]) -> impl Iterator<Item = &Bytes> {
+    let calls = steps.iter().filter_map(|(call, _)| call.as_ref().ok());
+    calls.flat_map(Call::key_uses).map(|used| used.key)
 }
 
 #[cfg(test)]

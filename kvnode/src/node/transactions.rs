@@ -1,17 +1,15 @@
 //! Implements `TransactionService`, which runs transactions and scripts, for a node.
 
-use std::time::Instant;
-
 use futures_util::future::BoxFuture;
 use kvredis::Reply;
 use kvredis::script::{Script, ScriptId};
-use kvredis::transaction::{Scope, Transaction, Verdict};
+use kvredis::transaction::{Transaction, Verdict};
 use placement::PartitionId;
 
 use super::Node;
 use crate::admission::Ticket;
 use crate::rate_limits::Limiter;
-use crate::router::RequestOptions;
+use crate::router::{RequestOptions, Site};
 use crate::rpc::error::RequestError;
 use crate::service::TransactionService;
 
@@ -23,32 +21,12 @@ impl TransactionService for Node {
     fn transact(
         &self,
         transaction: Transaction,
+        site: Site,
         options: RequestOptions,
         ticket: &Ticket,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>> {
         let router = self.router().with_ticket(ticket);
-        Box::pin(async move { router.transact(transaction, options).await })
-    }
-
-    fn transact_here(
-        &self,
-        transaction: Transaction,
-        scope: Scope,
-        deadline: Instant,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Verdict, RequestError>> {
-        let router = self.router().with_ticket(ticket);
-        Box::pin(async move { router.transact_here(transaction, scope, deadline).await })
-    }
-
-    fn transact_once(
-        &self,
-        transaction: Transaction,
-        deadline: Instant,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Verdict, RequestError>> {
-        let router = self.router().with_ticket(ticket);
-        Box::pin(async move { router.transact_once(transaction, deadline).await })
+        Box::pin(async move { router.transact(transaction, site, options).await })
     }
 
     fn leads(&self, partition: PartitionId) -> bool {

@@ -15,6 +15,7 @@ use super::transactions::{Transactions, accesses_of, accesses_of_key};
 use crate::frontend::auth::Permission;
 use crate::frontend::quotas::Quotas;
 use crate::rate_limits::Access;
+use crate::router::Site;
 use crate::router::reads::{Charge, Omit, Read, ReadConsistency};
 use crate::rpc::error::Outcome;
 use crate::runtime::response_reservation::ResponseReservation;
@@ -98,12 +99,9 @@ impl Transactions<'_> {
         let steps = transaction.steps.len();
         let may_end_early = !transaction.segments.is_empty();
 
-        let service = &self.server.transactions;
-        let verdict = if kind == GroupKind::OneTag {
-            service.transact(transaction, keys.options, self.ticket).await
-        } else {
-            service.transact_once(transaction, keys.options.deadline, self.ticket).await
-        };
+        let site = if kind == GroupKind::OneTag { Site::Leader } else { Site::HereOnce };
+        let verdict =
+            self.server.transactions.transact(transaction, site, keys.options, self.ticket).await;
 
         let result = match verdict {
             Ok(Verdict::Committed(replies))

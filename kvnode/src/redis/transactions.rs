@@ -18,6 +18,7 @@ use crate::admission::Ticket;
 use crate::frontend::auth::{Caller, Permission};
 use crate::rate_limits::Access;
 use crate::replica::sizes::check_key;
+use crate::router::Site;
 
 /// Runs transactions on behalf of a caller.
 #[derive(Clone, Copy)]
@@ -127,21 +128,17 @@ impl<'a> Transactions<'a> {
 
         let options = self.keys().options;
         let failed = |error| request_error_reply(frontend, error);
-        let mut verdict = match scope {
-            Scope::OneTag => service.transact(transaction.clone(), options, self.ticket).await,
-            Scope::AnyKeys => {
-                service
-                    .transact_here(transaction.clone(), scope, options.deadline, self.ticket)
-                    .await
-            }
-        };
+        let may_span_tags = || self.server.is_atomic_across_tags();
+        let mut site = if scope == Scope::OneTag { Site::Leader } else { Site::Here(scope) };
 
         loop {
-            let may_span_tags = || self.server.is_atomic_across_tags();
-            let scope = match verdict.map_err(failed)? {
-                verdict if verdict.has_second_tag() && may_span_tags() => Scope::AnyKeys,
-                Verdict::Contended if may_span_tags() => Scope::AnyKeys,
-                Verdict::Contended => Scope::OneTag,
+            let verdict = service.transact(transaction.clone(), site, options, self.ticket).await;
+            site = match verdict.map_err(failed)? {
+                verdict if verdict.has_second_tag() && may_span_tags() => {
+                    Site::Here(Scope::AnyKeys)
+                }
+                Verdict::Contended if may_span_tags() => Site::Here(Scope::AnyKeys),
+                Verdict::Contended => Site::Here(Scope::OneTag),
                 Verdict::Committed(replies) => return Ok(Some(replies)),
                 Verdict::Aborted => return Ok(None),
                 Verdict::Rejected(error) => return Err(error),
@@ -155,13 +152,9 @@ impl<'a> Transactions<'a> {
                         .admit(accesses.into_iter())
                         .map_err(|it| failed(it.into()))?;
                     transaction.anchor = Some(key);
-                    verdict = service.transact(transaction.clone(), options, self.ticket).await;
-                    continue;
+                    Site::Leader
                 }
             };
-            verdict = service
-                .transact_here(transaction.clone(), scope, options.deadline, self.ticket)
-                .await;
         }
     }
 

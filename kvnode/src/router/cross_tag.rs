@@ -86,11 +86,7 @@ struct Run<'a> {
 }
 
 impl Router {
-    /// Runs a Redis transaction on this node.
-    ///
-    /// # Errors
-    /// [`RequestError::outcome`] shows whether the transaction may have been applied.
-    pub(crate) async fn transact_here(
+    pub(super) async fn transact_here(
         self: &Arc<Self>,
         transaction: Transaction,
         scope: Scope,
@@ -129,9 +125,7 @@ impl Router {
         Err(RequestError::Contended)
     }
 
-    /// Makes one attempt to run a transaction on any keys. If the keys are in use or their values are
-    /// large, the verdict is [`Verdict::Contended`].
-    pub(crate) async fn transact_once(
+    pub(super) async fn transact_once(
         self: &Arc<Self>,
         transaction: Transaction,
         deadline: Instant,
@@ -177,20 +171,31 @@ impl<'a> Run<'a> {
         let named = self.transaction.named_keys(self.router.clock_ms());
         keys.extend(named.into_iter().take(SAMPLED_KEYS));
 
-        let request =
-            |key: &Bytes| KeyRequest { key: key.clone(), with_value: self.to_read.contains(key) };
-        let requests = keys.iter().map(request).collect();
-        let list =
-            ListRead { keys: requests, mode: ListMode::Unlocked, value_bytes_max: usize::MAX };
-        let rows = driver::read_list(&**self.router, &list, &self.deadline.into()).await?;
+        let request = |key| KeyRequest { with_value: self.to_read.contains(&key), key };
+        let requests = keys.into_iter().map(request).collect();
+        let is_complete = self.insert_list(requests, ListMode::Unlocked).await?;
+        if is_complete { Ok(()) } else { Err(Setback::Conflict) }
+    }
 
-        for (key, row) in keys.into_iter().zip(rows) {
-            let row = row.ok_or(Setback::Conflict)?;
-            if self.to_read.contains(&key) {
+    /// Reads a list, and keeps the values that it has asked for. Returns whether no key was omitted.
+    async fn insert_list(
+        &mut self,
+        keys: Vec<KeyRequest>,
+        mode: ListMode,
+    ) -> Result<bool, Setback> {
+        let list = ListRead { keys, mode, value_bytes_max: usize::MAX };
+        let in_transit = ResponseReservation::new(self.router.store.transactions.pool());
+        let allowance = Allowance { response: Some(in_transit), ..self.deadline.into() };
+        let rows = driver::read_list(&**self.router, &list, &allowance).await?;
+        drop(allowance);
+
+        let is_complete = rows.iter().all(Option::is_some);
+        for (KeyRequest { key, with_value }, row) in list.keys.into_iter().zip(rows) {
+            if with_value && let Some(row) = row {
                 self.reads.insert(key, decode(row)?)?;
             }
         }
-        Ok(())
+        Ok(is_complete)
     }
 
     async fn attempt(&mut self, wants_locks: bool) -> Result<Verdict, Setback> {
@@ -281,10 +286,7 @@ impl<'a> Run<'a> {
         self.reservation = reservation;
         for (key, result) in self.to_lock.iter().zip(results) {
             if let WriteResult::Read(row) = result {
-                let record = row.map(Record::decode).transpose();
-                let record =
-                    record.map_err(|it| RequestError::Storage { reason: it.to_string() })?;
-                self.reads.insert(key.clone(), record)?;
+                self.reads.insert(key.clone(), decode(row)?)?;
             }
         }
         Ok(true)
@@ -311,26 +313,11 @@ impl<'a> Run<'a> {
     }
 
     /// Reads keys with one request to each leader. Omits those that need a read of their own.
-    async fn read_list(&mut self, mut keys: Vec<Bytes>) -> Result<(), Setback> {
-        keys.retain(|key| self.reads.get(key).is_none());
-        keys.truncate(KEYS_MAX);
-        if keys.len() < 2 {
-            return Ok(());
-        }
-
-        let request = |key: &Bytes| KeyRequest { key: key.clone(), with_value: true };
-        let requests = keys.iter().map(request).collect();
-        let list =
-            ListRead { keys: requests, mode: ListMode::EachKey, value_bytes_max: usize::MAX };
-        let in_transit = ResponseReservation::new(self.router.store.transactions.pool());
-        let allowance = Allowance { response: Some(in_transit), ..self.deadline.into() };
-        let rows = driver::read_list(&**self.router, &list, &allowance).await?;
-        drop(allowance);
-
-        for (key, row) in keys.into_iter().zip(rows) {
-            if let Some(row) = row {
-                self.reads.insert(key, decode(row)?)?;
-            }
+    async fn read_list(&mut self, keys: Vec<Bytes>) -> Result<(), Setback> {
+        let missing = keys.into_iter().filter(|key| self.reads.get(key).is_none()).take(KEYS_MAX);
+        let requests: Vec<_> = missing.map(|key| KeyRequest { key, with_value: true }).collect();
+        if requests.len() > 1 {
+            self.insert_list(requests, ListMode::EachKey).await?;
         }
         Ok(())
     }

@@ -71,6 +71,7 @@ pub use kvcore::listing::KeyPage;
 pub use kvcore::routing::RequestOptions;
 use outages::Outages;
 use request::{ClusterRequest, RateShares, TransferLeadership};
+pub use transactions::Site;
 use unresponsive::UnresponsiveNodes;
 
 /// A response, with metadata about where it was served.

@@ -20,6 +20,18 @@ use crate::replica::transactions::RemoteSource;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 
+/// Where a transaction runs.
+#[derive(Clone, Copy, Debug)]
+pub enum Site {
+    /// On the leader of its tag's partition, or on this node if it has no anchor.
+    Leader,
+    /// On this node, with locks after a conflict.
+    Here(Scope),
+    /// On this node, with any keys. If they are in use or their values are large, the verdict is
+    /// [`Verdict::Contended`].
+    HereOnce,
+}
+
 #[derive(Clone, Debug)]
 struct Transact {
     partition: PartitionId,
@@ -55,8 +67,26 @@ impl Request for Transact {
 }
 
 impl Router {
-    /// Runs a transaction on the leader of its tag's partition, or here if it has no anchor.
+    /// Runs a Redis transaction.
+    ///
+    /// # Errors
+    /// [`RequestError::outcome`] shows whether the transaction may have been applied.
     pub(crate) async fn transact(
+        self: &Arc<Self>,
+        transaction: Transaction,
+        site: Site,
+        options: RequestOptions,
+    ) -> Result<Verdict, RequestError> {
+        let deadline = options.deadline;
+        // Boxed to keep the future of the usual case small.
+        match site {
+            Site::Leader => self.transact_on_leader(transaction, options).await,
+            Site::Here(scope) => Box::pin(self.transact_here(transaction, scope, deadline)).await,
+            Site::HereOnce => Box::pin(self.transact_once(transaction, deadline)).await,
+        }
+    }
+
+    async fn transact_on_leader(
         &self,
         transaction: Transaction,
         options: RequestOptions,

@@ -208,19 +208,13 @@ impl<'a> Workspace<'a> {
         }
     }
 
-    /// Keeps a `MULTI` or a script from overwriting the events of earlier pipelines.
-    pub fn end_atomic_transaction(&mut self) {
+    /// Gives a `MULTI` or a script one event for each key that it has written. Outside a pipeline, that is
+    /// needed only where it would overwrite the events of earlier pipelines.
+    pub fn end_atomic_transaction(&mut self, is_pipelined: bool) {
         for (key, record) in &self.layers.pending {
-            if self.changes.contains(key) {
+            if is_pipelined || self.changes.contains(key) {
                 self.changes.push(key.clone(), change_to(record.as_ref(), self.context.now_ms));
             }
-        }
-    }
-
-    /// Gives a pipelined `MULTI` or script the events that it would have alone: one for each key.
-    pub fn end_pipelined_transaction(&mut self) {
-        for (key, record) in &self.layers.pending {
-            self.changes.push(key.clone(), change_to(record.as_ref(), self.context.now_ms));
         }
     }
 
