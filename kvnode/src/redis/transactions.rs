@@ -133,8 +133,9 @@ impl<'a> Transactions<'a> {
 
         loop {
             let verdict = service.transact(transaction.clone(), site, options, self.ticket).await;
+            let has_one_tag = !matches!(site, Site::Here(Scope::AnyKeys));
             site = match verdict.map_err(failed)? {
-                verdict if verdict.has_second_tag() && may_span_tags() => {
+                verdict if has_one_tag && verdict.has_second_tag() && may_span_tags() => {
                     Site::Here(Scope::AnyKeys)
                 }
                 Verdict::Contended if may_span_tags() => Site::Here(Scope::AnyKeys),
