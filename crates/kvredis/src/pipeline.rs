@@ -11,10 +11,8 @@ use std::ops::Range;
 use placement::{PartitionId, share_tag};
 
 use crate::operation::Operation;
+pub use crate::transaction::MEAN_REPLY_BYTES_MAX;
 pub use unit::{Atomic, Unit, group_replies, group_transaction};
-
-/// The limit on the mean size of a group's replies, apart from the values that it has reserved memory for.
-pub const MEAN_REPLY_BYTES_MAX: usize = 2 << 10;
 
 /// A group of reads takes two round trips to each leader.
 const REMOTE_READS_MIN: usize = 6;

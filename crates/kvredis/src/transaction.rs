@@ -33,7 +33,6 @@ use serde::{Deserialize, Serialize};
 use crate::call::Call;
 use crate::database::Database;
 use crate::operation::{Context, Operation};
-use crate::pipeline::MEAN_REPLY_BYTES_MAX;
 use crate::reply::{REPLY_BYTES_MAX, Reply};
 use crate::script::Interpreter;
 use crate::strings;
@@ -41,6 +40,9 @@ use crate::table::{Origin, is_valid_key, parse};
 use commands::Executor;
 use workspace::Workspace;
 pub use workspace::{KEYS_MAX, ReadHint, Source, Unreadable};
+
+/// The limit on the mean size of a group's replies, apart from the values that it has reserved memory for.
+pub const MEAN_REPLY_BYTES_MAX: usize = 2 << 10;
 
 /// Commands that take effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -211,9 +211,14 @@ impl<'a> Workspace<'a> {
     /// Gives a `MULTI` or a script one event for each key that it has written. Outside a pipeline, that is
     /// needed only where it would overwrite the events of earlier pipelines.
     pub fn end_atomic_transaction(&mut self, is_pipelined: bool) {
+        let change_of = |record: &Option<Record>| change_to(record.as_ref(), self.context.now_ms);
+
         for (key, record) in &self.layers.pending {
-            if is_pipelined || self.changes.contains(key) {
-                self.changes.push(key.clone(), change_to(record.as_ref(), self.context.now_ms));
+            let change = change_of(record);
+            let was_absent = self.layers.kept.get(key).map(change_of) == Some(Change::Deleted);
+            let has_event = change != Change::Deleted || !was_absent;
+            if has_event && (is_pipelined || self.changes.contains(key)) {
+                self.changes.push(key.clone(), change);
             }
         }
     }
