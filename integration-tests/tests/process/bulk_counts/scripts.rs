@@ -84,7 +84,12 @@ async fn a_transaction_reads_its_keys_as_a_list() -> anyhow::Result<()> {
         let value = "v".repeat(value_bytes);
         let mut mset = vec!["MSET"];
         mset.extend(keys.iter().flat_map(|key| [key.as_str(), value.as_str()]));
-        ensure!(connect(&cluster).await?.call(&mset).await? == "+OK");
+        let mut redis = connect(&cluster).await?;
+        wait_for("the keys", READY_DEADLINE, async || match redis.call(&mset).await {
+            Ok(reply) if reply == "+OK" => Ok(()),
+            other => Err(format!("{other:?}")),
+        })
+        .await?;
 
         let all = keys.join(" ");
         let gets = multi(keys.iter().map(|key| format!("GET {key}")).collect());
