@@ -402,7 +402,8 @@ impl Oracle {
             // A recovery made this replica the sole voter, between two entries.
             return Ok(false);
         }
-        let is_recovered = first.voters.len() == 1 && first.conf_change_index.get() == applied;
+        // A recovery takes effect at the end of the survivor's log, which it may not have applied yet.
+        let is_recovered = first.voters.len() == 1 && first.conf_change_index.get() >= applied;
         if is_recovered && first.revision > sorted.revision {
             // The recovered replica was seen at this index before the others were.
             return Ok(false);
