@@ -89,6 +89,7 @@ impl World {
             }
         }
 
+        self.note_unannounced_timeline(number);
         self.i28_an_outvoted_replica_sends_no_data(number, &effects)?;
         match self.histories.is_some() {
             true => self.audit_histories(number)?,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use kvcore::TimelineId;
 use kvcore::message::PeerMessage;
+use kvcore::stamp::TimelineTag;
 
 use super::node::EPOCH_MS;
 use super::profile::{MILLIS, SECONDS, Setup};
@@ -128,19 +129,41 @@ fn any_error_ms(rng: &mut Rng) -> i64 {
 }
 
 impl World {
-    /// Records the timeline in a node's heartbeat, and the error of the node's wall time on it.
+    /// Records the timeline in a node's heartbeat.
     pub(super) fn note_timeline(&mut self, number: usize, message: &PeerMessage) {
         let PeerMessage::Heartbeat(heartbeat) = message else { return };
+        if let Some(sample) = heartbeat.clock.timeline {
+            self.record_timeline(number, sample.id);
+        }
+    }
+
+    /// Records the timeline of a cluster's only node, which sends no heartbeats.
+    pub(super) fn note_unannounced_timeline(&mut self, number: usize) {
         let node = &self.nodes[number];
-        let (Some(sample), Some(process)) = (heartbeat.clock.timeline, &node.process) else {
+        let Some(process) = &node.process else { return };
+        if process.core.view().is_none_or(|view| view.nodes.len() > 1) {
             return;
-        };
+        }
+        let Some(time) = process.clock.timeline.read(node.clock.local(self.now)) else { return };
+
+        // The clock shows only a tag of the timeline's ID.
+        let bases = process.core.summaries().into_iter().filter_map(|it| it.state.time_base);
+        let mut timelines = bases.map(|base| base.timeline);
+        if let Some(id) = timelines.find(|id| TimelineTag::of(*id) == time.timeline) {
+            self.record_timeline(number, id);
+        }
+    }
+
+    /// Records that a node is on a timeline, and the error of its wall time.
+    fn record_timeline(&mut self, number: usize, id: TimelineId) {
+        let node = &self.nodes[number];
+        let Some(process) = &node.process else { return };
         let wall_ms = process.clock.unix_ms(node.clock.local(self.now));
         let error_ms = wall_ms.cast_signed() - (EPOCH_MS + self.now / MILLIS).cast_signed();
 
         let first =
             AnnouncedTimeline { since: self.now, error_ms_min: error_ms, error_ms_max: error_ms };
-        let timeline = self.wall_clocks.timelines.entry(sample.id).or_insert(first);
+        let timeline = self.wall_clocks.timelines.entry(id).or_insert(first);
         timeline.error_ms_min = timeline.error_ms_min.min(error_ms);
         timeline.error_ms_max = timeline.error_ms_max.max(error_ms);
     }
