@@ -68,7 +68,7 @@ fn a_lease_after_an_aborted_transfer_is_noticed() {
 #[test]
 fn a_restarted_node_that_votes_immediately_is_noticed() {
     let faults = Faults { no_vote_rejection_after_restart: true, ..Faults::NONE };
-    check(1089, Some("restarts"), faults, "I2", "Read(");
+    check(477, Some("restarts"), faults, "I2", "Read(");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn an_applied_index_written_in_a_separate_batch_is_noticed() {
 #[test]
 fn a_leader_that_serves_from_outside_is_noticed() {
     let faults = Faults { leader_outside_serves: true, ..Faults::NONE };
-    check(30, Some("moves"), faults, "I8", "from outside");
+    check(78, Some("moves"), faults, "I8", "from outside");
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn a_removed_replica_that_keeps_running_is_noticed() {
 #[test]
 fn a_message_that_the_last_release_cannot_read_is_noticed() {
     let faults = Faults { level_ignored: true, ..Faults::NONE };
-    check(12, None, faults, "levels", "an older program cannot read");
+    check(14, None, faults, "levels", "an older program cannot read");
 }
 
 #[test]
