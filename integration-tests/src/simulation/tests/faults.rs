@@ -110,7 +110,7 @@ fn a_follower_read_without_a_read_index_is_noticed() {
 #[test]
 fn a_watcher_that_misses_events_is_noticed() {
     let faults = Faults { events_incomplete: true, ..Faults::NONE };
-    check(58, None, faults, "I13", "is not delivered");
+    check(36, None, faults, "I13", "is not delivered");
 }
 
 #[test]
