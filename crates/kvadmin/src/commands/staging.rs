@@ -49,7 +49,8 @@ fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandRejec
     Ok(match change {
         ChangeRequest::Join { node } => {
             let id = resolve_name(view, node)?;
-            if view.state.successor(id).is_some() {
+            // A live member can share its name with the dead node that it has replaced.
+            if view.state.is_down(id) && view.state.successor(id).is_some() {
                 return Err(CommandRejection::Replaceable { name: node.clone() });
             }
             Change::Join(spec(view, view.state.restarted_empty(id).unwrap_or(id))?)
