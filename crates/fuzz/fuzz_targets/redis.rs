@@ -17,8 +17,7 @@ use libfuzzer_sys::fuzz_target;
 
 const VALUE_BYTES_MAX: usize = 1 << 10;
 const NOW_MS: u64 = 1_700_000_000_000;
-const CONTEXT: Context =
-    Context { now_ms: NOW_MS, value_bytes_max: VALUE_BYTES_MAX };
+const CONTEXT: Context = Context { now_ms: NOW_MS, value_bytes_max: VALUE_BYTES_MAX };
 
 thread_local!(static LUA: RefCell<Lua> = RefCell::new(Lua::new().expect("an interpreter")));
 
@@ -54,9 +53,7 @@ fuzz_target!(|input: &[u8]| {
 });
 
 fn exec(state: &mut PartitionState, rows: &mut RecordMap, queued: Vec<Queued>) {
-    let Ok(Plan { parts, slots, .. }) =
-        Plan::new(queued, Vec::new(), CrossTag::Split, CONTEXT.level)
-    else {
+    let Ok(Plan { parts, slots, .. }) = Plan::new(queued, Vec::new(), CrossTag::Split) else {
         return;
     };
     let mut replies: Vec<_> = parts.iter().map(|part| run(state, rows, part)).collect();
