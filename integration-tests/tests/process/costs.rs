@@ -66,10 +66,12 @@ async fn pipelined_commands_share_their_syncs_and_frames() -> anyhow::Result<()>
             ensure!(syncs <= 3.0 * 50.0, "{count} times {pattern}: {syncs} syncs on three nodes");
         }
 
+        // Two passes ask three leaders, each of which asks one or two voters for a confirmation. So
+        // one group takes 12 to 18 frames, and two groups take at least 24.
         for pattern in ["GET n#", "HGET h# f", "HGETALL h#", "EXISTS n#", "TTL h#"] {
             let frames =
                 cost(&cluster, &mut redis, REQUEST_FRAMES, &numbered(pattern, count)).await?;
-            ensure!(frames <= 15.0, "{count} times {pattern}: {frames} frames");
+            ensure!(frames <= 18.0, "{count} times {pattern}: {frames} frames");
         }
     }
     cluster.finish()
