@@ -7,9 +7,9 @@ mod credentials;
 mod departure;
 mod diagnostics;
 mod fence;
+mod floor;
 mod housekeeping;
 mod journal_sync;
-mod legacy;
 mod peer_requests;
 mod peer_service;
 mod quotas;
@@ -145,7 +145,7 @@ impl Node {
         let bound_address = socket.local_addr().map_err(listen_failed)?;
 
         fence::check(&config.data_dir)?;
-        Box::pin(legacy::check_members(&config)).await?;
+        Box::pin(floor::check_members(&config)).await?;
         let (database, boot, identity) = start::open_store(&config).await?;
         let has_volatile_storage = machine::is_in_memory(&config.data_dir);
         if has_volatile_storage {
