@@ -169,6 +169,13 @@ impl Cluster {
 
     /// Like [`Cluster::add_spare`], with extra arguments for the new node only.
     pub async fn add_spare_with(&mut self, zone: &str, own: &[&str]) -> anyhow::Result<usize> {
+        let index = self.start_spare(zone, own)?;
+        self.wait_registered(index).await?;
+        Ok(index)
+    }
+
+    /// Like [`Cluster::add_spare_with`], without waiting.
+    pub fn start_spare(&mut self, zone: &str, own: &[&str]) -> anyhow::Result<usize> {
         let root = self.directory().to_owned();
         let index = self.nodes.len();
         let name = launcher::node_name(index);
@@ -188,7 +195,6 @@ impl Cluster {
         }
         node.start()?;
         self.nodes.push(node);
-        self.wait_registered(index).await?;
         Ok(index)
     }
 

@@ -72,6 +72,8 @@ pub struct SeedErrors {
     pub any_responds: bool,
     /// Whether something listens at a seed's address, but not as a peer.
     pub any_incompatible: bool,
+    /// Whether a seed belongs to a cluster below the floor.
+    pub any_below_floor: bool,
 }
 
 /// Reads, writes, scans and watches keys. Both frontends use it. The calls that a method makes count

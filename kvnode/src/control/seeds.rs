@@ -36,6 +36,7 @@ pub(crate) struct Seeds {
 struct SeedError {
     text: String,
     is_incompatible: bool,
+    is_below_floor: bool,
 }
 
 impl Seeds {
@@ -113,7 +114,11 @@ impl Seeds {
         if self.logged.failed(seed.clone(), &text) {
             tracing::warn!(%seed, "cannot use the seed: {text}");
         }
-        errors.insert(seed.clone(), SeedError { text, is_incompatible: !advice.is_empty() });
+
+        let is_incompatible = !advice.is_empty();
+        let is_below_floor =
+            matches!(error, AddressCallError::Connect(ConnectError::BelowFloor(_)));
+        errors.insert(seed.clone(), SeedError { text, is_incompatible, is_below_floor });
     }
 
     /// Returns the errors of the last [`Seeds::find_cluster`].
@@ -122,6 +127,7 @@ impl Seeds {
         SeedErrors {
             errors: errors.values().map(|error| error.text.clone()).collect(),
             any_incompatible: errors.values().any(|error| error.is_incompatible),
+            any_below_floor: errors.values().any(|error| error.is_below_floor),
             any_responds: self.addresses.iter().any(|it| !errors.contains_key(it)),
         }
     }

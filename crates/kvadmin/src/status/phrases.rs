@@ -7,7 +7,10 @@ use kvapi::balance::BalanceReport;
 use kvapi::moment::utc;
 use kvapi::words::count;
 use kvapi::{ClusterStatus, RedundancyStatus};
+use kvcore::Level;
 use placement::NodeName;
+
+use super::health_summary::is_down;
 
 pub fn balance_with_key(balance: &BalanceReport) -> String {
     let key = balance.hot_key.as_ref().map(|it| format!("; the hot key is `{it}`"));
@@ -36,6 +39,29 @@ pub fn unfinished_upgrade(status: &ClusterStatus) -> Option<String> {
             "these nodes run an older version or are not responding: {}",
             names(nodes)
         )),
+    }
+}
+
+/// Returns whether the status may come from an old member that the upgraded nodes reject. Such a member
+/// takes them for down.
+pub fn may_be_rejected(status: &ClusterStatus) -> bool {
+    let mut infos = status.nodes.iter().filter_map(|node| node.info.as_ref());
+    let is_old_release = infos.all(|info| info.version != env!("CARGO_PKG_VERSION"));
+    let misses_nodes = status.nodes.iter().any(|node| is_down(&node));
+
+    status.feature_level < Level::FLOOR.get() && is_old_release && misses_nodes
+}
+
+/// Qualifies the advice of a member that [may be rejected](may_be_rejected).
+pub fn advice_if_rejected(status: &ClusterStatus) -> String {
+    let advice = format!(
+        "this node is below feature level {}, so upgraded nodes look down to it: if there are any, \
+         run `kvctl status` on one of them",
+        Level::FLOOR
+    );
+    match &status.hint {
+        Some(hint) => format!("{advice}. Otherwise: {hint}"),
+        None => advice,
     }
 }
 

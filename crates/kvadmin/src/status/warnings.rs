@@ -99,17 +99,19 @@ fn absent_nodes(view: &View, reports: &Reports, now_ms: u64) -> Vec<String> {
     sorted(down.map(|node| downtime::describe(view, reports, node, now_ms)))
 }
 
-/// Advises the upgrade of the nodes that do not support the cluster's feature level.
+/// Advises the upgrade of the nodes that are rejected for their release.
 pub(super) fn old_releases(view: &View, reports: &Reports) -> Option<String> {
     let nodes = view.state.nodes.keys().filter(|node| runs_old_release(reports, **node));
     let names = sorted(nodes.map(|node| name_of(view, *node)));
 
+    // A node does not start beside a running member below the floor.
+    let order = if names.len() > 1 { ", and stop them all before you start the first" } else { "" };
+
     (!names.is_empty()).then(|| {
         format!(
-            "upgrade {} to ringkv {}: the installed release is too old for feature level {}",
+            "upgrade {} to ringkv {}{order}: the upgraded nodes reject the installed release",
             all_of(shortened(names, "others")),
             env!("CARGO_PKG_VERSION"),
-            view.state.level
         )
     })
 }

@@ -128,12 +128,22 @@ impl Client {
     }
 
     async fn status_at(&self, path: &str) -> Result<ClusterStatus, ClientError> {
-        let first: ClusterStatus = self.ask(path).await?;
-        if first.availability.can_change_membership || self.endpoints().len() == 1 {
+        // A partitioned node reports all other nodes as down.
+        self.ask_preferring(path, |it: &ClusterStatus| it.availability.can_change_membership).await
+    }
+
+    /// Like [`Client::ask`]. If the response is not preferred, asks every endpoint for one that is.
+    pub async fn ask_preferring<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        is_preferred: fn(&T) -> bool,
+    ) -> Result<T, ClientError> {
+        let first = self.ask(path).await?;
+        if is_preferred(&first) || self.endpoints().len() == 1 {
             return Ok(first);
         }
-        // A partitioned node reports all other nodes as down, so query every endpoint. Disable
-        // retries to avoid waiting for nodes that really are down.
+
+        // Without retries, so that nodes that are down cause no wait.
         let options = &self.shared.options;
         let no_retries = super::ClientOptions {
             deadline: self.deadline,
@@ -144,13 +154,12 @@ impl Client {
             let client = Self::new(std::slice::from_ref(endpoint), no_retries.clone());
             let target = Target::Node(Arc::clone(endpoint.authority()));
             Box::pin(async move {
-                let status: Option<ClusterStatus> =
-                    client.json(Method::GET, path, target, None::<&()>).await.ok();
-                status.filter(|it| it.availability.can_change_membership).ok_or(())
+                let response = client.json(Method::GET, path, target, None::<&()>).await.ok();
+                response.filter(is_preferred).ok_or(())
             })
         });
         let found = futures_util::future::select_ok(requests.collect::<Vec<_>>()).await;
-        Ok(found.map_or(first, |(status, _)| status))
+        Ok(found.map_or(first, |(response, _)| response))
     }
 
     /// Sends one `GET` request to the node at this address, without retries, and returns the

@@ -9,9 +9,9 @@ use crate::ids::ClusterId;
 use crate::level::Level;
 
 /// How to upgrade a cluster that is below the floor.
-const ADVICE: &str = "finish the upgrade with 0.6.0 (replace dead members, run 0.6.0 on all \
-    nodes, and run `kvctl upgrade finish`), or stop all nodes that run an older release before you \
-    start this one";
+const ADVICE: &str = "if no node runs this release yet, finish the upgrade with 0.6.0 (replace dead \
+    members, run 0.6.0 on all nodes, and run `kvctl upgrade finish`); or stop all nodes that run an \
+    older release before you start this one";
 
 /// A running node, as its handshake describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]

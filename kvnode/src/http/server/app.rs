@@ -13,7 +13,7 @@ use placement::Epoch;
 
 use super::audit::AuditLog;
 use super::offload::Offload;
-use super::problem::{RETRY_AFTER_SECONDS, SEED_HINT};
+use super::problem::{OLD_SEED_HINT, RETRY_AFTER_SECONDS, SEED_HINT};
 use crate::frontend::quotas::Quotas;
 use crate::frontend::rejection::ApiError;
 use crate::frontend::state::Frontend;
@@ -102,8 +102,13 @@ impl App {
 
     /// Replaces the advice to bootstrap a cluster if this node was probably meant to join one.
     fn explain_seeds(&self, problem: &mut Problem) -> Option<SeedState> {
-        let SeedErrors { errors, any_responds, any_incompatible } = self.admin.seed_errors();
-        if let Some(seed) = self.admin.seed_in_cluster() {
+        let SeedErrors { errors, any_responds, any_incompatible, any_below_floor } =
+            self.admin.seed_errors();
+        if any_below_floor {
+            problem.detail = format!("this node is empty, and cannot join: {}", errors.join("; "));
+            problem.hint = Some(OLD_SEED_HINT.to_owned());
+            Some(SeedState::InCluster)
+        } else if let Some(seed) = self.admin.seed_in_cluster() {
             problem.detail =
                 format!("this node is empty, and {seed}, which has not admitted it yet");
             problem.hint = Some(SEED_HINT.to_owned());

@@ -43,6 +43,8 @@ pub fn method_not_allowed() -> ApiError {
 
 /// The hint for an empty node whose seed belongs to a cluster.
 pub const SEED_HINT: &str = "run `kvctl status` on the seed's node, and `kvctl recover` there if its cluster has lost its majority";
+/// The advice for an empty node whose seed is below the floor.
+pub const OLD_SEED_HINT: &str = "upgrade the seed's cluster to 0.6.0, and run `kvctl upgrade finish` there; this node then joins automatically";
 
 /// Maps an error from bootstrapping a cluster.
 #[must_use]

@@ -100,6 +100,16 @@ async fn check_refused_start() -> anyhow::Result<()> {
 
     first.set_binary(&old);
     cluster.restart(0).await?;
+
+    let spare = cluster.start_spare("z1", &[])?;
+    let spare = cluster.node(spare);
+    wait_for("the advice of a new node", READY_DEADLINE, async || {
+        let (_, text) = run_on(&[spare], "status").await.map_err(|error| format!("{error:#}"))?;
+        if text.contains("upgrade the seed's cluster to 0.6.0") { Ok(()) } else { Err(text) }
+    })
+    .await?;
+    spare.terminate(READY_DEADLINE).await?;
+
     finish_upgrade(&cluster).await?;
     for node in cluster.running() {
         wait_level(&cluster, node, RAISED_LEVEL).await?;
@@ -132,6 +142,13 @@ async fn check_old_member() -> anyhow::Result<()> {
         })
         .await?;
     }
+
+    // The old member takes the others for down, and would advise a recovery.
+    let (_, text) = run_on(&[member], "status").await?;
+    ensure!(text.contains("run `kvctl status` on one of them"), "{text}");
+    let (_, text) = run_on(&[member, ahead], "status").await?;
+    ensure!(text.contains(&advice), "{text}");
+
     member.terminate(READY_DEADLINE).await?;
     ensure!(storage::is_below_floor(&member.data_dir), "the old member has caught up");
 
