@@ -36,7 +36,9 @@ fuzz_target!(|input: &[u8]| {
         loop {
             let words = match parser.next(&mut buffer) {
                 Ok(Some(Request::Command(words))) => words,
-                Ok(Some(Request::TooLarge | Request::Dropped)) => continue,
+                Ok(Some(Request::ArgumentTooLarge | Request::TooLarge | Request::Dropped)) => {
+                    continue;
+                }
                 Ok(None) => break,
                 Err(_) => return,
             };

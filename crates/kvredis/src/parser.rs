@@ -34,7 +34,9 @@ pub struct ParserLimits {
 pub enum Request {
     /// The command name and its arguments. Never empty.
     Command(Vec<Bytes>),
-    /// A request that was dropped because it exceeds the limits.
+    /// A request that was dropped because one argument exceeds its limit.
+    ArgumentTooLarge,
+    /// A request that was dropped because its arguments together exceed their limit.
     TooLarge,
     /// A request that was dropped for lack of memory.
     Dropped,
@@ -230,7 +232,9 @@ impl Partial {
                     };
                     let length = length_of(&line, is_unauthenticated)?;
                     let bytes = self.bytes + length + ARGUMENT_OVERHEAD;
-                    if length > limits.argument_bytes_max || bytes > limits.request_bytes_max {
+                    if length > limits.argument_bytes_max {
+                        self.drop_as(Request::ArgumentTooLarge);
+                    } else if bytes > limits.request_bytes_max {
                         self.drop_as(Request::TooLarge);
                     }
                     length + 2

@@ -15,6 +15,7 @@ use futures_util::FutureExt;
 use kvapi::batch::BATCH_BYTES_MAX;
 use kvapi::stream::Stream;
 use kvcore::Overload;
+use kvredis::strings::TOO_LONG;
 use kvredis::transaction::Step;
 use kvredis::{Call, Parser, ParserLimits, ProtocolError, Reply, Request, call, rejection};
 use tokio::sync::watch;
@@ -269,10 +270,13 @@ impl Connection {
                 let (result, _) = trace::run(executed).await;
                 return result;
             }
-            Request::TooLarge => BodyError::TooLarge { bytes_max: BATCH_BYTES_MAX },
-            Request::Dropped => BodyError::Overloaded,
+            Request::ArgumentTooLarge => Reply::error(TOO_LONG),
+            Request::TooLarge => Reply::error(format_args!(
+                "the command is larger than {BATCH_BYTES_MAX} bytes: send several commands"
+            )),
+            Request::Dropped => api_error_reply(body_rejection(BodyError::Overloaded)),
         };
-        self.push(api_error_reply(body_rejection(error)), None);
+        self.push(error, None);
         self.session.multi.fail();
         self.flush_if_full().await
     }

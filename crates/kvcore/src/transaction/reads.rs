@@ -19,7 +19,7 @@ use crate::codec::{self, Since};
 use crate::ids::LogIndex;
 use crate::list::List;
 use crate::partition::transaction::{Failure, Holder, Lock, TransactionId, Verdict};
-use crate::partition::{Action, ClockOffset, RecordHead, Write, WriteResult};
+use crate::partition::{Action, ClockOffset, Record, RecordHead, Write, WriteResult};
 use crate::quorum::LeaderConfirmation;
 pub use crate::write_delay::ReaderId;
 
@@ -165,6 +165,13 @@ impl SnapshotRead {
     #[must_use]
     pub fn record_bytes(&self) -> usize {
         self.keys.iter().flat_map(|key| &key.record).map(Bytes::len).sum()
+    }
+
+    /// Returns the size of the records' values.
+    #[must_use]
+    pub fn value_bytes(&self) -> usize {
+        let records = self.keys.iter().filter_map(|key| Record::decode(key.record.clone()?).ok());
+        records.map(|record| record.value.len()).sum()
     }
 
     /// Returns whether every key had the same state at all times from this read to a later one.

@@ -106,7 +106,7 @@ fn a_request_that_is_too_large_does_not_end_the_connection() {
     let large = vec![b"SET".to_vec(), b"a".to_vec(), vec![b'x'; 1001]];
     let many = vec![vec![b'x'; 1000]; 4];
     let input = [encode(&large), encode(&many), b"PING\r\n".to_vec()].concat();
-    let expected = [Request::TooLarge, Request::TooLarge, command(&["PING"])];
+    let expected = [Request::ArgumentTooLarge, Request::TooLarge, command(&["PING"])];
     assert_eq!(read(input.chunks(7), Parser::new(LIMITS)).unwrap(), expected);
 }
 

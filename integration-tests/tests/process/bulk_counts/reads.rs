@@ -148,6 +148,24 @@ async fn gets_share_their_requests_at_any_size_of_the_values() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_multi_key_read_fails_only_beyond_its_bytes_and_says_why() -> anyhow::Result<()> {
+    let (cluster, mut redis) = start(16, &[]).await?;
+    let keys = numbered("k#", 17);
+    set_all(&mut redis, &keys[..16], &"v".repeat(1 << 20)).await?;
+    set_all(&mut redis, &keys[16..], "v").await?;
+
+    let reply = call(&mut redis, "MGET", &keys[..16]).await?;
+    ensure!(reply.len() > 16 << 20, "{reply:.200}");
+    let reply = call(&mut redis, "MGET", &keys).await?;
+    ensure!(reply.starts_with("-ERR the total size of the values exceeds"), "{reply:.200}");
+
+    let long_keys = numbered(&format!("{}#", "k".repeat(4000)), 5000);
+    let reply = call(&mut redis, "EXISTS", &long_keys).await?;
+    ensure!(reply.starts_with("-ERR the command is larger than"), "{reply:.200}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_multi_key_read_takes_two_passes_up_to_its_limit() -> anyhow::Result<()> {
     let (cluster, mut redis) = start(16, &[]).await?;
 

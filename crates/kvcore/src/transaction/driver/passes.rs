@@ -248,16 +248,23 @@ impl<C: Cluster> Reader<'_, C> {
         let parts = self.transaction.parts();
         let mut reads = vec![None::<SnapshotRead>; parts.len()];
         let mut missing = Vec::from_iter(0..parts.len());
+
+        // The highest limit is the one that clients see, and counts only values.
+        let size = match self.budget.can_grow() {
+            true => SnapshotRead::record_bytes,
+            false => SnapshotRead::value_bytes,
+        };
+
         while !missing.is_empty() {
             let held = reads
                 .iter()
                 .enumerate()
                 .filter_map(|(index, it)| it.as_ref().or(self.previous.get(index)));
-            let used = held.map(SnapshotRead::record_bytes).sum();
+            let used = held.map(size).sum();
             let mut requests: Vec<_> =
                 missing.iter().map(|it| (parts[*it].partition, self.request(*it))).collect();
             let sharing = requests.iter().filter(|(_, it)| it.has_values()).count();
-            let share = self.budget.bytes.saturating_sub(used) / sharing.max(1);
+            let share = self.budget.bytes.saturating_sub(used).div_ceil(sharing.max(1));
             for (_, request) in requests.iter_mut().filter(|(_, it)| it.has_values()) {
                 request.bytes_max = u32::try_from(share).unwrap_or(u32::MAX);
             }
