@@ -318,7 +318,9 @@ impl Connection {
             }
 
             deadline = self.deadline_after_wait(deadline, may_write);
-            call = match Instant::now() < deadline {
+            // If `MULTI` failed, its commands would run outside the transaction.
+            let is_multi = matches!(current, Call::Control(call::Control::Multi));
+            call = match is_multi || Instant::now() < deadline {
                 // A TTL starts when its command is parsed.
                 true => server.parse(&words, database),
                 false => Err(overloaded_reply(&server.frontend, Overload::WriteQueue)),
