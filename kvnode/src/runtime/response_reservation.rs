@@ -44,6 +44,11 @@ impl ResponseBuffer for ResponseReservation {
         let mut share = self.share.lock();
         let share = share.get_or_insert_with(|| self.quota.empty_permit());
 
+        // The response would have to wait too, and would hold these values meanwhile.
+        if share.is_contended() {
+            return share.bytes();
+        }
+
         // Three quarters of the node's buffer are left to the reads that need memory.
         let node = self.quota.root();
         let spare = (node.limit() / 4).saturating_sub(node.used());
@@ -52,5 +57,27 @@ impl ResponseBuffer for ResponseReservation {
 
         share.grow(wanted.min(spare).min(own));
         share.bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::time::Duration;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn nothing_is_spare_while_a_response_waits() {
+        let node = Pool::new(1000 << 20);
+        let quota = node.child(100 << 20);
+        let reservation = ResponseReservation::new(&quota);
+        assert_eq!(reservation.reserve_spare(60 << 20), 60 << 20);
+
+        let mut waiting = pin!(quota.admit(90 << 20, Instant::now() + Duration::from_secs(60)));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert_eq!(reservation.reserve_spare(80 << 20), 60 << 20);
     }
 }
