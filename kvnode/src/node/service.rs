@@ -115,7 +115,7 @@ impl KeyService for NodeService {
             let accesses = || read.keys.iter().map(|key| (&key[..], Access::Read));
             match read.charge {
                 Charge::Request => self.node.limiter().admit(accesses())?,
-                Charge::Group => self.node.limiter().admit_group(accesses())?,
+                Charge::Group => drop(self.node.limiter().admit_group(accesses())?),
                 Charge::Nothing => {}
             }
             router.read_list(read, options).await

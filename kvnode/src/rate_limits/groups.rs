@@ -50,9 +50,12 @@ impl Limiter {
     pub fn admit_group<'a>(
         &self,
         accesses: impl Iterator<Item = (&'a [u8], Access)>,
-    ) -> Result<(), LimitExceeded> {
-        let grant = self.admit_leading(std::iter::once(accesses));
-        grant.stop.map_or(Ok(()), |(_, exceeded)| Err(exceeded))
+    ) -> Result<Grant, LimitExceeded> {
+        let mut grant = self.admit_leading(std::iter::once(accesses));
+        match grant.stop.take() {
+            Some((_, exceeded)) => Err(exceeded),
+            None => Ok(grant),
+        }
     }
 }
 
@@ -122,6 +125,13 @@ mod tests {
 
         grant.refund_from(1);
         assert_eq!(limiter.admit_leading([1; 9].into_iter().map(writes)).members_max(), Some(3));
+    }
+
+    #[test]
+    fn the_operations_of_a_refunded_group_can_run_alone() {
+        let (limiter, _) = five_tokens();
+        limiter.admit_group(writes(5)).unwrap().refund_from(0);
+        assert!((0..5).all(|_| limiter.admit(writes(1)).is_ok()));
     }
 
     #[test]

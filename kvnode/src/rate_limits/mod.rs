@@ -145,12 +145,15 @@ impl Limiter {
         }
     }
 
-    /// Admits the operations of a write.
-    pub fn admit_write(&self, request: &WriteRequest) -> Result<(), LimitExceeded> {
+    /// Admits the operations of a write. Returns the tokens that can be refunded: those of a group.
+    pub fn admit_write(&self, request: &WriteRequest) -> Result<Grant, LimitExceeded> {
         let access =
             |it: &Write| if it.action.changes_key() { Access::Write } else { Access::Read };
         let accesses = request.operations.iter().map(|write| (&write.key[..], access(write)));
-        if request.is_group() { self.admit_group(accesses) } else { self.admit(accesses) }
+        match request.is_group() {
+            true => self.admit_group(accesses),
+            false => self.admit(accesses).map(|()| Grant::default()),
+        }
     }
 
     /// Like [`Limiter::admit`], for the keys on one page of a scan.

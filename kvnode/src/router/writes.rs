@@ -10,8 +10,9 @@ use kvcore::transaction::runtime::Runtime;
 
 use super::request::Write;
 use super::{RequestOptions, Router, Served};
+use crate::rate_limits::Grant;
 use crate::replica::sizes::check_command;
-use crate::rpc::error::RequestError;
+use crate::rpc::error::{Outcome, RequestError};
 
 impl Router {
     /// Executes a write on the leaders of its keys.
@@ -20,12 +21,27 @@ impl Router {
     /// [`RequestError::outcome`] shows whether the write may have been applied.
     pub async fn write(
         self: &Arc<Self>,
+        request: WriteRequest,
+        options: RequestOptions,
+    ) -> Result<Served<WriteOutcome>, RequestError> {
+        let mut grant = match request.writer == Writer::Admin {
+            true => Grant::default(),
+            false => self.store.limiter.admit_write(&request)?,
+        };
+
+        let result = self.write_admitted(request, options).await;
+        // The operations of a rejected group may run alone, and then take their own tokens.
+        if result.as_ref().is_err_and(|error| error.outcome() == Outcome::NotApplied) {
+            grant.refund_from(0);
+        }
+        result
+    }
+
+    async fn write_admitted(
+        self: &Arc<Self>,
         mut request: WriteRequest,
         options: RequestOptions,
     ) -> Result<Served<WriteOutcome>, RequestError> {
-        if request.writer != Writer::Admin {
-            self.store.limiter.admit_write(&request)?;
-        }
         // Box the slow paths, to keep the future of a single write small.
         if request.writer == Writer::Client && self.store.quotas.rejects_any() {
             Box::pin(self.check_quotas(&request, options)).await?;
