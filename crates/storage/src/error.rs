@@ -295,7 +295,23 @@ impl OpenError {
             StorageError::Engine { source, .. } if !is_data_error(&source) => {
                 Self::Unavailable { path, source }
             }
+            StorageError::Mark { source } => {
+                Self::Io { what: "raising the feature level of data directory", path, source }
+            }
             error => Self::Damaged { path, source: Damage::Value(error) },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_whose_level_cannot_be_raised_is_intact() {
+        let error = StorageError::Mark { source: io::ErrorKind::StorageFull.into() };
+        let error = OpenError::from_storage_error(Path::new("data"), error);
+        assert!(matches!(error, OpenError::Io { .. }), "{error}");
+        assert!(!error.is_corrupt_store());
     }
 }
