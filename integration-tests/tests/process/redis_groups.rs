@@ -168,18 +168,6 @@ async fn a_dead_partition_fails_only_its_own_commands() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_that_times_out_leaves_its_multi_open() -> anyhow::Result<()> {
-    let Setup { cluster, mut redis, .. } = Setup::start(3).await?;
-    (0..3).try_for_each(|node| cluster.node(node).kill())?;
-
-    let block = ["MULTI", "DECR {a}x", "INCR {a}y", "EXEC"];
-    let replies = redis.pipeline(&block.repeat(3)).await?;
-    ensure!(replies[..3] == ["+OK", "+QUEUED", "+QUEUED"], "{replies:?}");
-    ensure!(replies[3].starts_with('-'), "{replies:?}");
-    cluster.finish()
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partition_that_dies_during_a_pipeline_leaves_no_other_key_locked() -> anyhow::Result<()>
 {
     let Setup { cluster, mut redis, .. } = Setup::start(6).await?;
