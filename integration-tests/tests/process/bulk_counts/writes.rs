@@ -223,13 +223,16 @@ async fn check_beside(old: &Path) -> anyhow::Result<()> {
         redis.expect("DBSIZE -> :0").await.map_err(|error| error.to_string())
     })
     .await?;
-    let keys = numbered("k#", KEYS_MAX);
-    check_atomic(&mut redis, &mut reader, &keys, &keys[..1500]).await?;
+
+    // More keys than 0.6.0 takes in one command. Its binaries are not optimized, and would time out on
+    // the largest command.
+    let keys = numbered("k#", 1500);
+    check_atomic(&mut redis, &mut reader, &keys, &keys[..1100]).await?;
 
     ensure!(mset(&mut redis, &keys, "v").await? == "+OK");
     ensure!(
         call(&mut redis, "MGET", &keys).await?
-            == format!("[{}]", ["v"].repeat(KEYS_MAX).join(", "))
+            == format!("[{}]", ["v"].repeat(keys.len()).join(", "))
     );
 
     let one_tag = numbered("{t}#", 1001);
