@@ -9,6 +9,7 @@ use integration_tests::redis::Redis;
 use integration_tests::shim::Shim;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Reply, Request, Wire};
+use kvapi::batch::BatchAnswer;
 use kvapi::diagnostics::{SLOW_PATH, SlowRequests};
 use kvapi::du::{DU_PATH, DiskUsage};
 use kvapi::token::{ListedToken, TokenList};
@@ -176,7 +177,9 @@ async fn du_counts_each_key_once_and_needs_read_access() -> anyhow::Result<()> {
     let cart = |number| json!({"op": "put", "key": format!("shop/cart:{number}"), "value": "v", "ttl": 600});
     let puts = json!({"ops": (0..100).map(order).chain((0..300).map(cart)).collect::<Vec<_>>()});
     let load = Request::post_json("/v1/batch", &puts).header("idempotency-key", "load");
-    ensure!(send(&cluster, 0, &shop, load).await?.status == 200);
+    let loaded: BatchAnswer = serde_json::from_slice(&send(&cluster, 0, &shop, load).await?.body)?;
+    let failed = loaded.results.iter().find(|result| result.status >= 300);
+    ensure!(failed.is_none(), "{failed:?}");
 
     let du = |prefix| Request::post_json(DU_PATH, &json!({"prefix": prefix}));
     ensure!(send(&cluster, 0, &viewer, du("shop/")).await?.status == 403);
