@@ -76,6 +76,7 @@ fn named_status() -> Value {
         }
     };
     let mut status = status(true);
+    status["feature_level"] = json!(19);
     status["nodes"] = (0..6).map(|number| json!(node(number))).collect();
     status["group0"]["voters"] = (0..3).map(name).collect();
     status["availability"]["nodes_behind"] = json!({ name(1): 1024, name(2): 1024 });

@@ -55,7 +55,7 @@ pub fn may_be_rejected(status: &ClusterStatus) -> bool {
 /// Qualifies the advice of a member that [may be rejected](may_be_rejected).
 pub fn advice_if_rejected(status: &ClusterStatus) -> String {
     let advice = format!(
-        "this node is below feature level {}, so upgraded nodes look down to it: if there are any, \
+        "this node is below feature level {}, and reports upgraded nodes as down: if there are any, \
          run `kvctl status` on one of them",
         Level::FLOOR
     );
