@@ -51,7 +51,9 @@ def test_a_node_that_stops_reports_which_commands_it_has_executed(tmp_path):
         unknown = {key for key, reply in zip(keys, replies, strict=True) if "unknown" in str(reply)}
         stored = {key.decode() for key in other.keys("counter:*")}
         assert executed <= stored <= executed | unknown
-        assert set(other.mget(stored)) == {b"1"}
+        in_order = sorted(stored)
+        for start in range(0, len(in_order), 10_000):
+            assert set(other.mget(in_order[start : start + 10_000])) == {b"1"}
     finally:
         stopping.close()
         other.close()
