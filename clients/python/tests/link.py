@@ -39,6 +39,8 @@ class Link:
         """The connections that were accepted."""
         self.open_max = 0
         """The most connections that were open at the same time."""
+        self.refuses = False
+        """While set, new connections are closed before they reach the target."""
         self._open: set[asyncio.Task[None]] = set()
         self._sockets: list[socket.socket] = []
         self._delay = delay
@@ -83,6 +85,9 @@ class Link:
             async with asyncio.TaskGroup() as relays:
                 while True:
                     client, _ = await asyncio.get_running_loop().sock_accept(listener)
+                    if self.refuses:
+                        client.close()
+                        continue
                     self.connections += 1
                     self._open.add(relay := relays.create_task(self._relay(client, target)))
                     relay.add_done_callback(self._open.discard)

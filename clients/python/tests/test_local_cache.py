@@ -132,7 +132,8 @@ def test_a_disconnected_cache_keeps_its_bound_and_survives_lost_history(
     ):
         catch_up(cache)
         assert [cache.get(name).text for name in ("read", "unread")] == ["old", "old"]
-        proxy.drops_responses = True
+        # A node keeps the events that it has read for a reconnect, so no reconnect may reach it.
+        proxy.refuses = proxy.drops_responses = True
         client.put("{gap}/in/read", "new")
         acknowledged_at = time.monotonic()
         client.delete("{gap}/in/unread")
@@ -146,7 +147,7 @@ def test_a_disconnected_cache_keeps_its_bound_and_survives_lost_history(
         wait_until(is_new, "the cache is bypassed")
         for _ in range(HISTORY // 1000 + 2):
             client.batch([Put("{gap}/out", "")] * 1000, atomic=True)
-        proxy.drops_responses = False
+        proxy.refuses = proxy.drops_responses = False
         catch_up(cache)
         assert b"token-too-old" in proxy.received
         assert cache.get("unread") is None
