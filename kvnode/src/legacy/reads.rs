@@ -44,7 +44,7 @@ pub(crate) fn from_level_18(request: PeerRequest) -> Option<(ReplicaRead, Transl
             (ReplicaRead::of_key(partition, key, linearizable, Part::Reply(read)), unchanged)
         }
         PeerRequest::ReadSnapshot { partition, request } => {
-            let translation: Translation = |it| only_snapshot(it).map(PeerResponse::Snapshot);
+            let translation: Translation = |it| it.into_snapshot().map(PeerResponse::Snapshot);
             (ReplicaRead::of_snapshots([(partition, request)]), translation)
         }
         PeerRequest::ReadKeys { partition, keys, with_values } => {
@@ -63,16 +63,9 @@ pub(crate) fn from_level_18(request: PeerRequest) -> Option<(ReplicaRead, Transl
     })
 }
 
-fn only_snapshot(response: PeerResponse) -> Result<SnapshotResponse, Rejection> {
-    match response {
-        PeerResponse::Snapshots(mut results) => results.pop().unwrap_or(Err(Rejection::Malformed)),
-        other => Err(other.into_rejection()),
-    }
-}
-
 /// Returns the replies of `MGET`, or of `EXISTS` without values.
 fn replies<const WITH_VALUES: bool>(response: PeerResponse) -> Result<PeerResponse, Rejection> {
-    let keys = match only_snapshot(response)? {
+    let keys = match response.into_snapshot()? {
         SnapshotResponse::Read(read) => read.keys,
         SnapshotResponse::TooLarge | SnapshotResponse::TooLargeWith { .. } => {
             return Ok(PeerResponse::Replies(None));

@@ -5,11 +5,9 @@ use std::time::Instant;
 
 use futures_util::future::join_all;
 use kvadmin::hot_keys::HottestKeys;
-use kvcore::Event;
-use kvcore::rebuild::Discard;
 use kvcore::report::NodeReport;
 use kvcore::{Level, Rejection};
-use placement::{NodeId, PartitionId};
+use placement::NodeId;
 
 use super::Node;
 use crate::observability::traffic::RecentTraffic;
@@ -89,48 +87,21 @@ impl Node {
         lost_nodes: BTreeSet<NodeId>,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        let rejected = if node == self.id() {
-            self.router.store().recover_group0(lost_nodes, deadline).await.err()
-        } else {
-            self.execute_on(node, PeerRequest::RecoverGroup0 { evicted: lost_nodes }, deadline)
-                .await
-                .err()
-        };
-        match rejected {
-            None => Ok(()),
-            Some(Rejection::OutcomeUnknown) => Err(RequestError::OutcomeUnknown),
-            Some(_) => Err(RequestError::NoClusterLeader),
+        let request = PeerRequest::RecoverGroup0 { evicted: lost_nodes };
+        match self.execute_on(node, request, deadline).await {
+            Ok(()) => Ok(()),
+            Err(Rejection::OutcomeUnknown) => Err(RequestError::OutcomeUnknown),
+            Err(_) => Err(RequestError::NoClusterLeader),
         }
     }
 
-    /// Makes a node replace its replicas of these partitions with data from other nodes.
-    pub(crate) async fn replace_data(
+    /// Makes a node start a repair of its replicas. Executing the request twice is harmless.
+    pub(crate) async fn start_repair(
         &self,
         node: NodeId,
-        partitions: Vec<PartitionId>,
+        request: PeerRequest,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        if node == self.id() {
-            self.router.store().replace_data(partitions).await;
-            return Ok(());
-        }
-        // Executing the request twice is harmless.
-        let result = self.execute_on(node, PeerRequest::ReplaceData { partitions }, deadline).await;
-        result.map_err(|_| RequestError::OutcomeUnknown)
-    }
-
-    /// Makes a node discard the rows of a partition that no replica can read.
-    pub(crate) async fn discard_unreadable(
-        &self,
-        node: NodeId,
-        discard: Discard,
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
-        if node == self.id() {
-            self.router.store().core.deliver(Event::DiscardUnreadable(discard)).await;
-            return Ok(());
-        }
-        let request = PeerRequest::DiscardUnreadable(discard);
         self.execute_on(node, request, deadline).await.map_err(|_| RequestError::OutcomeUnknown)
     }
 
@@ -141,7 +112,7 @@ impl Node {
         request: PeerRequest,
         deadline: Instant,
     ) -> Result<(), Rejection> {
-        match self.peers.call(node, request, deadline).await {
+        match self.router.call(node, request, deadline).await {
             Ok(PeerResponse::Done) => Ok(()),
             Ok(other) => Err(other.into_rejection()),
             Err(CallError::NotSent(_)) => Err(Rejection::NotNow),

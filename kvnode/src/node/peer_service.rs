@@ -6,14 +6,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvcore::Event;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, Registration};
 use kvcore::message::PeerMessage;
 use kvcore::read_gate::ReadTicket;
 use kvcore::transaction::driver::Cluster;
 use kvcore::transaction::serve;
 use kvcore::transaction::serve::rounds::ROUND_READS_MAX;
-use kvcore::watch::events;
 use kvcore::{GroupId, Level, Overload, Rejection, Revision};
 use placement::{Epoch, NodeId};
 use tokio::time::timeout;
@@ -74,42 +72,35 @@ impl PeerService for PeerHandler {
                 Some(read) => self.read(from, read, deadline, responder),
                 None => responder.reject(Rejection::Malformed),
             },
-            PeerRequest::WaitForLock { partition, wait } => {
-                self.respond_async(responder, async move |store| {
-                    let turn = store.wait_for_lock(partition, &wait, deadline).await;
-                    to_response(turn, PeerResponse::Turn)
-                });
+            PeerRequest::Scan { partitions, range } => {
+                let request = PeerRequest::ScanRange { partitions, range: range.into() };
+                self.request(from, request, deadline, responder);
             }
-            PeerRequest::Transact { partition, transaction, confirmation } => {
-                self.respond_async(responder, async move |store| {
-                    let ticket = serve::begin_forwarded_read(&store, partition, from, confirmation);
-                    let outcome = store.transact((partition, ticket), *transaction, deadline).await;
-                    to_response(outcome, PeerResponse::Transacted)
-                });
-            }
+            PeerRequest::ScanRange { .. }
+            | PeerRequest::WaitForLock { .. }
+            | PeerRequest::FindRecord { .. }
+            | PeerRequest::Transact { .. }
+            | PeerRequest::IsUncommitted(_)
+            | PeerRequest::TransactionStatus { .. }
+            | PeerRequest::KeepEvents { .. }
+            | PeerRequest::Events { .. }
+            | PeerRequest::HoldBudget(_)
+            | PeerRequest::RateShares { .. }
+            | PeerRequest::Cluster(_)
+            | PeerRequest::TransferLeadership { .. }
+            | PeerRequest::RecoverGroup0 { .. }
+            | PeerRequest::ReplaceData { .. }
+            | PeerRequest::DiscardUnreadable(_) => self
+                .respond_async(responder, async move |store| {
+                    store.execute(from, request, deadline).await
+                }),
             PeerRequest::ResumeWrites { reader, partitions } => {
                 self.router.store().resume_writes(reader, &partitions);
                 responder.respond(PeerResponse::Done);
             }
-            PeerRequest::IsUncommitted(holder) => {
-                self.respond_async(responder, async move |store| {
-                    let is_uncommitted = serve::is_uncommitted(&store, holder, deadline).await;
-                    to_response(is_uncommitted, PeerResponse::IsUncommitted)
-                })
-            }
-            PeerRequest::TransactionStatus { partition, with_locks } => {
-                self.respond_async(responder, async move |store| {
-                    let status = store.transaction_status(partition, with_locks, deadline).await;
-                    to_response(status, PeerResponse::TransactionStatus)
-                });
-            }
             PeerRequest::RetainCut { cut, retention } => {
                 self.router.retain_cut_locally(cut, retention);
                 responder.respond(PeerResponse::Done);
-            }
-            PeerRequest::HoldBudget(call) => {
-                let verdict = self.router.store().use_hold_budget(call);
-                responder.respond(to_response(verdict, PeerResponse::HoldVerdict));
             }
             PeerRequest::Wounded(id) => {
                 self.router.with_state(|state| state.note_wounded(id));
@@ -123,62 +114,11 @@ impl PeerService for PeerHandler {
                 self.router.store().scripts.flush();
                 responder.respond(PeerResponse::Done);
             }
-            PeerRequest::Cluster(command) => self.respond_async(responder, async move |store| {
-                let outcome = store.execute_cluster_command(command, deadline).await;
-                to_response(outcome, PeerResponse::Cluster)
-            }),
-            PeerRequest::TransferLeadership { group, to } => {
-                self.respond_async(responder, async move |store| {
-                    let result = store.transfer_leadership(group, to, deadline).await;
-                    to_response(result, |()| PeerResponse::Transferred)
-                });
-            }
-            PeerRequest::RecoverGroup0 { evicted: lost_nodes } => {
-                self.respond_async(responder, async move |store| {
-                    let result = store.recover_group0(lost_nodes, deadline).await;
-                    to_response(result, |()| PeerResponse::Done)
-                })
-            }
-            PeerRequest::ReplaceData { partitions } => {
-                self.respond_async(responder, async move |store| {
-                    store.replace_data(partitions).await;
-                    PeerResponse::Done
-                })
-            }
-            PeerRequest::Scan { partitions, range } => {
-                self.respond_async(responder, async move |store| {
-                    let page = store.scan(partitions, &range.into(), deadline).await;
-                    to_response(page, PeerResponse::Scanned)
-                })
-            }
-            PeerRequest::ScanRange { partitions, range } => {
-                self.respond_async(responder, async move |store| {
-                    let page = store.scan(partitions, &range, deadline).await;
-                    to_response(page, PeerResponse::Scanned)
-                })
-            }
-            PeerRequest::KeepEvents { partition, is_for_backup } => {
-                self.respond_async(responder, async move |store| {
-                    let kept = store.keep_events(partition, is_for_backup, deadline).await;
-                    to_response(kept, PeerResponse::Retention)
-                })
-            }
-            PeerRequest::Events { cursors, prefixes } => {
-                self.respond_async(responder, async move |store| {
-                    let wait_until =
-                        deadline.checked_sub(events::RESPONSE_MARGIN).unwrap_or(deadline);
-                    store.events(cursors, prefixes, wait_until).await.into()
-                })
-            }
             PeerRequest::FindLeaders { partitions } => {
                 let router = Arc::clone(&self.router);
                 tokio::spawn(async move {
                     responder.respond(PeerResponse::Leaders(router.find_leaders(partitions).await));
                 });
-            }
-            PeerRequest::RateShares { demand } => {
-                let shares = self.router.store().rate_shares(from, demand);
-                responder.respond(to_response(shares, PeerResponse::RateShares));
             }
             PeerRequest::Identify => {
                 let registration = self.local.registration().clone();
@@ -218,7 +158,7 @@ impl PeerService for PeerHandler {
             }
             PeerRequest::Diagnose(query) => self.respond_async(responder, async move |store| {
                 let diagnostic = super::diagnostics::answer(&store, query, deadline).await;
-                to_response(diagnostic, PeerResponse::Diagnostic)
+                diagnostic.map(PeerResponse::Diagnostic)
             }),
             PeerRequest::HotKeys => {
                 responder.respond(PeerResponse::HotKeys(self.router.store().hot_keys.hottest()));
@@ -232,15 +172,11 @@ impl PeerService for PeerHandler {
             }
             PeerRequest::ReadIndex { partition, confirmation } => {
                 let index = |ticket: ReadTicket| PeerResponse::ReadIndex(ticket.index());
-                match serve::begin_forwarded_read(
-                    self.router.store(),
-                    partition,
-                    from,
-                    confirmation,
-                ) {
+                let store = self.router.store();
+                match serve::begin_forwarded_read(store, partition, from, confirmation) {
                     Some(ticket) => responder.respond(index(ticket)),
                     None => self.respond_async(responder, async move |store| {
-                        to_response(serve::begin_read(&store, partition, deadline).await, index)
+                        serve::begin_read(&store, partition, deadline).await.map(index)
                     }),
                 }
             }
@@ -264,19 +200,6 @@ impl PeerService for PeerHandler {
                 tokio::spawn(
                     self.snapshots.clone().serve_rows(database, partition, query, responder),
                 );
-            }
-            PeerRequest::FindRecord { partition, location } => {
-                self.respond_async(responder, async move |store| {
-                    let is_found =
-                        store.has_idempotency_record(partition, &location, deadline).await;
-                    to_response(is_found, PeerResponse::RecordFound)
-                })
-            }
-            PeerRequest::DiscardUnreadable(discard) => {
-                self.respond_async(responder, async move |store| {
-                    store.core.deliver(Event::DiscardUnreadable(discard)).await;
-                    PeerResponse::Done
-                })
             }
             PeerRequest::SnapshotChunk { group, id, number } => {
                 tokio::spawn(self.snapshots.clone().serve(from, group, id, number, responder));
@@ -305,7 +228,7 @@ impl PeerHandler {
             if read.part == Part::Value
                 && let Some(stored) = store.read_fast((partition, ticket), key, consistency)
             {
-                return responder.respond(to_response(stored, PeerResponse::from));
+                return responder.respond(stored.map_or_else(PeerResponse::Rejected, Into::into));
             }
         }
 
@@ -320,10 +243,12 @@ impl PeerHandler {
     /// Executes a request that may have to wait in its own task, and responds with the result.
     fn respond_async<F>(&self, responder: Responder, execute: impl FnOnce(LocalStore) -> F)
     where
-        F: Future<Output = PeerResponse> + Send + 'static,
+        F: Future<Output = Result<PeerResponse, Rejection>> + Send + 'static,
     {
         let executed = execute(self.router.store().clone());
-        tokio::spawn(stall::propagate(async move { responder.respond(executed.await) }));
+        tokio::spawn(stall::propagate(async move {
+            responder.respond(executed.await.unwrap_or_else(PeerResponse::Rejected));
+        }));
     }
 
     fn view(&self, newer_than: Revision) -> PeerResponse {
@@ -365,13 +290,6 @@ impl PeerHandler {
             None => PeerResponse::Rejected(Rejection::NotInitialised),
         }
     }
-}
-
-fn to_response<T>(
-    result: Result<T, Rejection>,
-    to_wire: impl FnOnce(T) -> PeerResponse,
-) -> PeerResponse {
-    result.map_or_else(PeerResponse::Rejected, to_wire)
 }
 
 /// Maps the error of a registration to the rejection that is sent to the registering node.

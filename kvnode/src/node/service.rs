@@ -42,6 +42,7 @@ use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
 use crate::rpc::error::RequestError;
 use crate::rpc::lock_queue::{LockWait, Turn};
+use crate::rpc::messages::PeerRequest;
 use crate::rpc::transactions::CutRetention;
 use crate::service::{AdminService, KeyService, SeedErrors, TransferError};
 use crate::view::ViewHandle;
@@ -295,7 +296,7 @@ impl AdminService for NodeService {
         partitions: Vec<PartitionId>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>> {
-        Box::pin(async move { self.node.replace_data(node, partitions, deadline).await })
+        Box::pin(self.node.start_repair(node, PeerRequest::ReplaceData { partitions }, deadline))
     }
 
     fn discard_unreadable(
@@ -304,7 +305,7 @@ impl AdminService for NodeService {
         discard: Discard,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>> {
-        Box::pin(async move { self.node.discard_unreadable(node, discard, deadline).await })
+        Box::pin(self.node.start_repair(node, PeerRequest::DiscardUnreadable(discard), deadline))
     }
 
     fn compaction(

@@ -13,7 +13,7 @@ use kvcore::partition::{Command, EventAvailability, KeyEvent, Prefixes};
 use kvcore::watch::events::{
     Confirmation, EventCursor, EventsFound, PartitionUpdate, Retention, SILENCE_MAX,
 };
-use kvcore::{Generation, GroupId, Level, LogIndex, Rejection, Time, Version};
+use kvcore::{Generation, GroupId, Level, LogIndex, Rejection, Reply, Time, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
 use tokio::sync::{Semaphore, broadcast};
@@ -22,7 +22,6 @@ use tokio::time::timeout_at;
 use super::hung_reads::unless;
 use super::resolved::complete_at;
 use super::store::LocalStore;
-use crate::core_handle::ReplyTo;
 use crate::core_handle::groups::LocalReplica;
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
@@ -107,7 +106,6 @@ impl LocalStore {
         is_for_backup: bool,
         deadline: Instant,
     ) -> Result<Retention, Rejection> {
-        let (reply, receiver) = ReplyTo::task(None);
         let millis = if is_for_backup { BACKUP_RETENTION_MS } else { WATCH_RETENTION_MS };
         let bytes_max = match is_for_backup {
             true => self.core.cuts().event_budget(self.groups.load().local().count()),
@@ -115,12 +113,10 @@ impl LocalStore {
         };
 
         let command = Command::KeepEvents { millis, with_touches: true, bytes_max };
-        self.core.write(partition, command, reply);
-        let retention = match self.wait_for_reply(receiver, deadline).await? {
-            (kvcore::Reply::Written(outcome), _) => {
-                Retention::of(outcome).ok_or(Rejection::OutcomeUnknown)?
-            }
-            (reply, _) => return Err(reply.into_rejection()),
+        let submit = |reply| self.core.write(partition, command, reply);
+        let retention = match self.ask_core(submit, deadline).await? {
+            Reply::Written(outcome) => Retention::of(outcome).ok_or(Rejection::OutcomeUnknown)?,
+            reply => return Err(reply.into_rejection()),
         };
 
         let database = self.database.clone();

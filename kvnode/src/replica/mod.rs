@@ -4,8 +4,8 @@
 mod counters;
 mod cursors;
 pub(crate) mod events;
+mod execute;
 mod follower_reads;
-mod hold_budget;
 mod hung_reads;
 pub(crate) mod lock_queues;
 mod locks;

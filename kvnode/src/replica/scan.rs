@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use kvapi::scan::PAGE_BYTES_MAX;
 use kvcore::listing::{KeyRange, ScanResult};
-use kvcore::transaction::serve;
+use kvcore::transaction::serve::{self, Store};
 use kvcore::{Overload, Rejection, Time};
 use placement::PartitionId;
 use storage::ReadPoint;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::{FutureExt, OptionFuture};
+use kvcore::partition::Command;
 use kvcore::partition::transaction::{Holder, Lock};
 use kvcore::read_gate::{ReadGate, ReadTicket};
 use kvcore::transaction::runtime::{Observation, Runtime};
@@ -134,7 +135,11 @@ impl Store for LocalStore {
         partition: PartitionId,
         deadline: Instant,
     ) -> Result<(), Rejection> {
-        LocalStore::commit_tick(self, partition, deadline).await
+        let tick = |reply| self.core.write(partition, Command::Tick, reply);
+        match self.ask_core(tick, deadline).await? {
+            Reply::Written(_) => Ok(()),
+            reply => Err(reply.into_rejection()),
+        }
     }
 
     async fn record(&self, replica: &Replica, key: &Bytes) -> Result<Option<Bytes>, Rejection> {

@@ -3,13 +3,11 @@
 //! A write passes admission control and is submitted to the core, which replies once the write is
 //! applied.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::hold_budget::HoldBudget;
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::stamp::Stamp;
@@ -33,7 +31,7 @@ use crate::core_handle::recoveries::Recoveries;
 use crate::core_handle::{CoreHandle, ReplyTo, Reservation, TimedReply};
 use crate::observability::clients::ClientActivity;
 use crate::observability::hot_keys::HotKeys;
-use crate::rate_limits::{Limiter, RatesByPrefix};
+use crate::rate_limits::Limiter;
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::memory::Purpose;
 use crate::runtime::stall;
@@ -163,90 +161,15 @@ impl LocalStore {
         }
     }
 
-    /// Executes a command for group 0.
-    pub async fn execute_cluster_command(
+    /// Submits a request that needs no write budget, and waits for the core's reply.
+    pub(super) async fn ask_core(
         &self,
-        command: ClusterCommand,
+        submit: impl FnOnce(ReplyTo),
         deadline: Instant,
-    ) -> Result<ClusterOutcome, Rejection> {
+    ) -> Result<Reply, Rejection> {
         let (reply, receiver) = ReplyTo::task(None);
-        self.core.cluster(command, reply);
-        match self.wait_for_reply(receiver, deadline).await? {
-            (Reply::Cluster(outcome), _) => Ok(outcome),
-            (reply, _) => Err(reply.into_rejection()),
-        }
-    }
-
-    /// Advances the partition's time by committing a `Tick`.
-    pub(crate) async fn commit_tick(
-        &self,
-        partition: PartitionId,
-        deadline: Instant,
-    ) -> Result<(), Rejection> {
-        let (reply, receiver) = ReplyTo::task(None);
-        self.core.write(partition, Command::Tick, reply);
-        match self.wait_for_reply(receiver, deadline).await? {
-            (Reply::Written(_), _) => Ok(()),
-            (reply, _) => Err(reply.into_rejection()),
-        }
-    }
-
-    /// Transfers the leadership of a group to another node.
-    pub async fn transfer_leadership(
-        &self,
-        group: GroupId,
-        to: NodeId,
-        deadline: Instant,
-    ) -> Result<(), Rejection> {
-        let (reply, receiver) = ReplyTo::task(None);
-        self.core.request(Event::TransferLeadership { group, to, reply });
-        match self.wait_for_reply(receiver, deadline).await? {
-            (Reply::Done, _) => Ok(()),
-            (reply, _) => Err(reply.into_rejection()),
-        }
-    }
-
-    /// Recovers group 0 from this node's replica alone.
-    pub async fn recover_group0(
-        &self,
-        evicted: BTreeSet<NodeId>,
-        deadline: Instant,
-    ) -> Result<(), Rejection> {
-        let (reply, receiver) = ReplyTo::task(None);
-        self.core.request(Event::RecoverGroup0 { lost_nodes: evicted, reply });
-        match self.wait_for_reply(receiver, deadline).await? {
-            (Reply::Done, _) => Ok(()),
-            (reply, _) => Err(reply.into_rejection()),
-        }
-    }
-
-    /// Returns a node's shares of the rate limits, given its clients' demand. Only group 0's leader
-    /// serves this.
-    pub fn rate_shares(
-        &self,
-        node: NodeId,
-        demand: RatesByPrefix,
-    ) -> Result<RatesByPrefix, Rejection> {
-        let view = self.view.load().ok_or(Rejection::NotInitialised)?;
-        let group0 = self.groups.load().get(GroupId::CLUSTER).cloned();
-        if !group0.as_ref().is_some_and(|group| group.is_leader) {
-            let leader = group0.and_then(|group| group.leader);
-            return Err(Rejection::NotLeader { leader, epoch: view.epoch() });
-        }
-        Ok(self.limiter.assign_shares(node, demand, &view.state).unwrap_or_default())
-    }
-
-    /// Replaces the local replicas of these partitions with data from other nodes.
-    pub async fn replace_data(&self, partitions: Vec<PartitionId>) {
-        tracing::warn!(
-            "replacing the replicas of {} partitions at an operator's request",
-            partitions.len()
-        );
-        // The replica of group 0 is replaced only if it was set aside because its log contradicts
-        // its leader's.
-        for group in partitions.into_iter().map(GroupId::of_partition).chain([GroupId::CLUSTER]) {
-            self.core.deliver(Event::ReplaceData { group }).await;
-        }
+        submit(reply);
+        Ok(self.wait_for_reply(receiver, deadline).await?.0)
     }
 
     /// Waits for the core's reply until the deadline.

@@ -27,7 +27,7 @@ use kvapi::Consistency;
 use kvcore::partition::transaction::{Failure, TransactionId, TransactionOutcome};
 use kvcore::partition::{Command, Record, StoredResult, Write, WriteOutcome, WriteResult};
 use kvcore::read_gate::ReadTicket;
-use kvcore::transaction::serve;
+use kvcore::transaction::serve::{self, Store};
 use kvcore::{Rejection, Reply};
 use kvredis::Context;
 use kvredis::multi::tag_of;

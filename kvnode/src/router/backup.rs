@@ -28,10 +28,10 @@ use storage::{ReadPoint, StorageError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{sleep, timeout, timeout_at};
 
+use super::Router;
 use super::contents::{Contents, ContentsRequest, CutChoice};
-use super::request::Write;
+use super::request::Request;
 use super::route::{ATTEMPT_TIMEOUT, no_leader};
-use super::{RequestOptions, Router};
 use crate::core_handle::space_lease::SpaceLease;
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
@@ -257,14 +257,13 @@ impl Router {
         for record in records {
             by_partition.entry(view.ring.partition_of(&record.key)).or_default().push(record);
         }
-        let options = RequestOptions { direct: false, deadline };
         let restored = by_partition.into_iter().map(Ok).collect::<Vec<_>>();
         stream::iter(restored)
             .try_for_each_concurrent(RESTORES_MAX, async |(partition, records)| {
                 for records in entries(records) {
                     let command = Command::Restore { above, records };
-                    let group = GroupId::of_partition(partition);
-                    self.route(group, Write { partition, command, stamp }, options).await?;
+                    let request = Request::write(partition, command, stamp);
+                    self.call_leader(partition, request, deadline).await?;
                 }
                 Ok(())
             })

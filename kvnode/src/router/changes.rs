@@ -22,10 +22,9 @@ use storage::{ReadPoint, StorageError};
 use tokio::sync::mpsc;
 use tokio::time::timeout_at;
 
+use super::Router;
 use super::backup::{CHUNK_BYTES, CHUNKS_MAX, KEEPALIVE_INTERVAL, content, forward, send_chunk};
 use super::contents::WantedChanges;
-use super::events::KeepEvents;
-use super::{RequestOptions, Router};
 use crate::core_handle::space_lease::SpaceLease;
 use crate::replica::events::BACKUP_RETENTION_MS;
 use crate::replica::store::LocalStore;
@@ -146,9 +145,7 @@ impl Router {
         deadline: Instant,
     ) -> Prepared {
         if must_renew {
-            let request = KeepEvents { partition, is_for_backup: true };
-            let options = RequestOptions { direct: false, deadline };
-            self.route(GroupId::of_partition(partition), request, options).await?;
+            self.keep_events(partition, true, deadline).await?;
         }
         match cut {
             Some(cut) => self.cut_point(cut, partition, deadline).await.map(Some),

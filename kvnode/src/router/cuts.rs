@@ -4,19 +4,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kvcore::Overload;
 use kvcore::decisions::hold_budget::{HoldCall, HoldVerdict, KEEPER, PAUSE_FACTOR};
 use kvcore::partition::transaction::CutId;
+use kvcore::routing::Policy;
 use kvcore::transaction::cut::{HOLD_TIMEOUT, HOLD_TIMEOUT_PER_REPLICA};
 use kvcore::transaction::driver::{self, cleanup};
-use kvcore::{GroupId, Overload};
 use metrics::{counter, gauge};
 use placement::PartitionId;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 
-use super::{RequestOptions, Router};
+use super::Router;
+use super::request::{Request, unpack};
 use crate::rpc::error::RequestError;
-use crate::rpc::messages::PeerRequest;
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::rpc::transactions::CutRetention;
 
 /// Maximum concurrent status requests.
@@ -236,9 +238,9 @@ impl Router {
     }
 
     async fn use_hold_budget(&self, call: HoldCall) -> Result<HoldVerdict, RequestError> {
-        let options = RequestOptions { direct: false, deadline: cleanup::deadline(self) };
-        let (verdict, _) = self.route(GroupId::of_partition(KEEPER), call, options).await?;
-        Ok(verdict)
+        let message = PeerRequest::HoldBudget(call);
+        let request = Request::new(message, Policy::READ, unpack!(PeerResponse::HoldVerdict));
+        self.call_leader(KEEPER, request, cleanup::deadline(self)).await
     }
 
     /// Asks every partition's leader whether a backup needs a cut.

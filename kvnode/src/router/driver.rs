@@ -5,20 +5,20 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use kvcore::partition::transaction::{Holder, Lock, TransactionId};
 use kvcore::partition::{Command, WriteOutcome};
+use kvcore::routing::Policy;
 use kvcore::stamp::Stamp;
 use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, Cluster, DriverState};
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::{Observation, Runtime};
-use kvcore::{Faults, GroupId, Level};
+use kvcore::{Faults, Level};
 use placement::{NodeId, PartitionId};
 use tokio::runtime::Handle;
 
-use super::request::{Request, Write};
-use super::snapshots::IsUncommitted;
-use super::{RequestOptions, Router};
+use super::Router;
+use super::request::{Request, unpack};
 use crate::observability::clients::trace;
 use crate::rpc::error::RequestError;
-use crate::rpc::messages::PeerRequest;
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::memory::Permit;
 use crate::runtime::stall;
 
@@ -40,17 +40,6 @@ impl Router {
         } else {
             error
         }
-    }
-
-    /// Executes a request on a partition's leader, wherever that is.
-    pub(super) async fn call_leader<Q: Request>(
-        &self,
-        partition: PartitionId,
-        request: Q,
-        deadline: Instant,
-    ) -> Result<Q::Response, RequestError> {
-        let options = RequestOptions { direct: false, deadline };
-        Ok(self.route(GroupId::of_partition(partition), request, options).await?.0)
     }
 }
 
@@ -156,7 +145,7 @@ impl Cluster for Router {
         stamp: Option<Stamp>,
         deadline: Instant,
     ) -> Result<WriteOutcome, RequestError> {
-        self.call_leader(partition, Write { partition, command, stamp }, deadline).await
+        self.call_leader(partition, Request::write(partition, command, stamp), deadline).await
     }
 
     async fn read_snapshots(
@@ -182,7 +171,9 @@ impl Cluster for Router {
     }
 
     async fn is_uncommitted(&self, holder: Holder, deadline: Instant) -> bool {
-        self.call_leader(holder.home, IsUncommitted(holder), deadline).await == Ok(true)
+        let message = PeerRequest::IsUncommitted(holder);
+        let request = Request::new(message, Policy::READ, unpack!(PeerResponse::IsUncommitted));
+        self.call_leader(holder.home, request, deadline).await == Ok(true)
     }
 
     async fn report_wound(&self, coordinator: NodeId, id: TransactionId) {

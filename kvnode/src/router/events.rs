@@ -5,17 +5,16 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
+use kvcore::GroupId;
 use kvcore::partition::{Prefixes, Record};
 use kvcore::routing::Policy;
 use kvcore::watch::events::{EventCursor, EventsFound, Probe, RESPONSE_MARGIN, Retention};
-use kvcore::{GroupId, Rejection};
 use placement::{NodeId, PartitionId};
 use rand::seq::SliceRandom;
 use tokio::time::timeout_at;
 
-use super::request::Request;
+use super::request::{Request, unpack};
 use super::{Consistency, RequestOptions, Router};
-use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::rpc::reads::{Part, ReplicaRead};
@@ -23,51 +22,19 @@ use crate::rpc::reads::{Part, ReplicaRead};
 /// Number of peers queried at a time about leaders that this node cannot reach.
 const QUERIED_PEERS: usize = 4;
 
-/// A request to retain a partition's events.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct KeepEvents {
-    pub partition: PartitionId,
-    pub is_for_backup: bool,
-}
-
-impl Request for KeepEvents {
-    type Response = Retention;
-
-    /// Not a read, but repeating the request is harmless.
-    fn policy(&self) -> Policy {
-        Policy::READ
-    }
-
-    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Retention, Rejection> {
-        store.keep_events(self.partition, self.is_for_backup, deadline).await
-    }
-
-    fn to_peer(self) -> PeerRequest {
-        PeerRequest::KeepEvents { partition: self.partition, is_for_backup: self.is_for_backup }
-    }
-
-    fn from_peer(response: PeerResponse) -> Result<Retention, Rejection> {
-        match response {
-            PeerResponse::Retention(kept) => Ok(kept),
-            other => Err(other.into_rejection()),
-        }
-    }
-}
-
 impl Router {
     /// Starts or renews the retention of a partition's events. Also returns the leader.
     pub(crate) async fn keep_events(
         &self,
         partition: PartitionId,
+        is_for_backup: bool,
         deadline: Instant,
     ) -> Result<(Retention, NodeId), RequestError> {
+        let message = PeerRequest::KeepEvents { partition, is_for_backup };
+        // Not a read, but repeating the request is harmless.
+        let request = Request::new(message, Policy::READ, unpack!(PeerResponse::Retention));
         let options = RequestOptions { direct: false, deadline };
-        self.route(
-            GroupId::of_partition(partition),
-            KeepEvents { partition, is_for_backup: false },
-            options,
-        )
-        .await
+        self.route(GroupId::of_partition(partition), request, options).await
     }
 
     /// Requests events from a node, which waits for new events until `wait_until`. If a peer has
@@ -153,12 +120,7 @@ impl Router {
         deadline: Instant,
     ) -> Option<Option<Record>> {
         let read = ReplicaRead::of_key(partition, key.clone(), Consistency::Stale, Part::Value);
-        let response = if node == self.node.id() {
-            self.store.serve_read(node, read, None, deadline).await.ok()?
-        } else {
-            let request = self.with_confirmations(PeerRequest::ReadSnapshots(read));
-            self.peers.call(node, request, deadline).await.ok()?
-        };
+        let response = self.call(node, PeerRequest::ReadSnapshots(read), deadline).await.ok()?;
 
         let PeerResponse::Value { record, .. } = response else { return None };
         record.map(Record::decode).transpose().ok()

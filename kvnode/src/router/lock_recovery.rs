@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use futures_util::stream::{self, StreamExt};
 use kvadmin::status::words::format_partitions;
 use kvapi::alarms::AlarmKind;
-use kvcore::Rejection;
 use kvcore::partition::transaction::Lock;
 use kvcore::read_gate::ReadGate;
 use kvcore::routing::Policy;
@@ -21,10 +20,9 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinSet;
 
 use super::Router;
-use super::request::Request;
+use super::request::{Request, unpack};
 use crate::core_handle::recoveries::Recovery;
 use crate::observability::alarms::Alarms;
-use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::rpc::transactions::TransactionStatus;
@@ -37,42 +35,6 @@ const ORPHANS_MAX: usize = 8 * FORGET_IDS_MAX;
 /// A lock that has been overdue for this long raises an alarm. Its recovery has failed by then.
 const ALARM_AFTER_MS: u64 = 5000;
 
-/// A request for a leader's [`TransactionStatus`].
-#[derive(Clone, Copy, Debug)]
-struct Inspect {
-    partition: PartitionId,
-    with_locks: bool,
-    /// The size of the request that waits for the response.
-    bytes: usize,
-}
-
-impl Request for Inspect {
-    type Response = TransactionStatus;
-
-    fn policy(&self) -> Policy {
-        Policy::READ.with_bytes(self.bytes)
-    }
-
-    async fn execute(
-        self,
-        store: &LocalStore,
-        deadline: Instant,
-    ) -> Result<Self::Response, Rejection> {
-        store.transaction_status(self.partition, self.with_locks, deadline).await
-    }
-
-    fn to_peer(self) -> PeerRequest {
-        PeerRequest::TransactionStatus { partition: self.partition, with_locks: self.with_locks }
-    }
-
-    fn from_peer(response: PeerResponse) -> Result<Self::Response, Rejection> {
-        match response {
-            PeerResponse::TransactionStatus(status) => Ok(status),
-            other => Err(other.into_rejection()),
-        }
-    }
-}
-
 impl Router {
     /// Returns a leader's report on its transactions. `bytes` is the size of the request that waits
     /// for it.
@@ -82,7 +44,10 @@ impl Router {
         with_locks: bool,
         (bytes, deadline): (usize, Instant),
     ) -> Result<TransactionStatus, RequestError> {
-        self.call_leader(partition, Inspect { partition, with_locks, bytes }, deadline).await
+        let message = PeerRequest::TransactionStatus { partition, with_locks };
+        let policy = Policy::READ.with_bytes(bytes);
+        let request = Request::new(message, policy, unpack!(PeerResponse::TransactionStatus));
+        self.call_leader(partition, request, deadline).await
     }
 
     /// Recovers the locks that readers, writers and the sweep report. Runs until the node stops.

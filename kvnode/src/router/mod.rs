@@ -18,7 +18,6 @@ mod driver;
 mod events;
 mod follower_reads;
 mod hints;
-mod lock_queue;
 mod lock_recovery;
 mod outages;
 mod quotas;
@@ -47,8 +46,8 @@ use kvadmin::view::View;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::readiness::{self, LocalGroup};
 use kvcore::health::Sickness;
-use kvcore::routing::Ticket as _;
 use kvcore::routing::reads::ReadResult;
+use kvcore::routing::{Policy, Ticket as _};
 use kvcore::settings::ELECTION_TIMEOUT;
 use kvcore::{GroupId, LogIndex};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Placement};
@@ -57,8 +56,11 @@ use tokio::sync::Semaphore;
 use crate::admission::Ticket;
 use crate::identity::local::LocalNode;
 use crate::rate_limits::RatesByPrefix;
+use crate::replica::sizes::check_key;
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
+use crate::rpc::lock_queue::{LockWait, Turn};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::clock;
 use crate::transport::Peers;
 use coalesce::Coalesced;
@@ -70,7 +72,7 @@ pub use kvapi::Consistency;
 pub use kvcore::listing::KeyPage;
 pub use kvcore::routing::RequestOptions;
 use outages::Outages;
-use request::{ClusterRequest, RateShares, TransferLeadership};
+use request::{Request, unpack};
 pub use transactions::Site;
 use unresponsive::UnresponsiveNodes;
 
@@ -190,9 +192,10 @@ impl Router {
         command: ClusterCommand,
         deadline: Instant,
     ) -> Result<ClusterOutcome, RequestError> {
+        let message = PeerRequest::Cluster(command);
+        let request = Request::new(message, Policy::WRITE, unpack!(PeerResponse::Cluster));
         let options = RequestOptions { direct: false, deadline };
-        let (outcome, _) = self.route(GroupId::CLUSTER, ClusterRequest(command), options).await?;
-        Ok(outcome)
+        Ok(self.route(GroupId::CLUSTER, request, options).await?.0)
     }
 
     /// Requests this node's shares of the rate limits from group 0's leader, given its clients'
@@ -202,8 +205,9 @@ impl Router {
         demand: RatesByPrefix,
         deadline: Instant,
     ) -> Result<RatesByPrefix, RequestError> {
+        let message = PeerRequest::RateShares { demand };
+        let request = Request::new(message, Policy::READ, unpack!(PeerResponse::RateShares));
         let options = RequestOptions { direct: false, deadline };
-        let request = RateShares { node: self.node.id(), demand };
         Ok(self.route(GroupId::CLUSTER, request, options).await?.0)
     }
 
@@ -223,9 +227,27 @@ impl Router {
         if self.known_leader(group) == Some(to) {
             return Ok(());
         }
-        let options = RequestOptions { direct: false, deadline };
-        self.route(group, TransferLeadership { group, to }, options).await?;
-        Ok(())
+
+        let message = PeerRequest::TransferLeadership { group, to };
+        let request = Request::new(message, Policy::WRITE, |response| match response {
+            PeerResponse::Transferred => Ok(()),
+            other => Err(other.into_rejection()),
+        });
+        self.call_leader(partition, request, deadline).await
+    }
+
+    /// Sends a lock's waiter to the key's leader, so that all waiters share one queue.
+    pub(crate) async fn wait_for_lock(
+        &self,
+        wait: LockWait,
+        deadline: Instant,
+    ) -> Result<Turn, RequestError> {
+        check_key(&wait.key)?;
+        let partition = self.partition_of(&wait.key)?;
+
+        let message = PeerRequest::WaitForLock { partition, wait };
+        let request = Request::new(message, Policy::READ, unpack!(PeerResponse::Turn));
+        self.call_leader(partition, request, deadline).await
     }
 
     /// Returns the cluster's wall time in Unix milliseconds.

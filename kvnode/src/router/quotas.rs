@@ -3,50 +3,16 @@
 //! A retry of a write that was executed is let through, so that it gets its stored result. A rejected write
 //! never reaches the log, so its rejection is not stored.
 
-use std::time::Instant;
-
-use kvcore::partition::{RecordLocation, Write};
+use kvcore::GroupId;
+use kvcore::partition::Write;
 use kvcore::routing::Policy;
 use kvcore::routing::writes::{Mode, WriteRequest};
-use kvcore::{GroupId, Rejection};
-use placement::PartitionId;
 
-use super::request::Request;
+use super::request::{Request, unpack};
 use super::{RequestOptions, Router};
-use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::storage_quotas::QuotaExceeded;
-
-#[derive(Clone, Debug)]
-struct FindRecord {
-    partition: PartitionId,
-    location: RecordLocation,
-}
-
-impl Request for FindRecord {
-    type Response = bool;
-
-    fn policy(&self) -> Policy {
-        Policy::READ
-    }
-
-    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<bool, Rejection> {
-        store.has_idempotency_record(self.partition, &self.location, deadline).await
-    }
-
-    fn to_peer(self) -> PeerRequest {
-        let Self { partition, location } = self;
-        PeerRequest::FindRecord { partition, location }
-    }
-
-    fn from_peer(response: PeerResponse) -> Result<bool, Rejection> {
-        match response {
-            PeerResponse::RecordFound(is_found) => Ok(is_found),
-            other => Err(other.into_rejection()),
-        }
-    }
-}
 
 impl Router {
     /// Fails if a client's write could add data beyond a quota.
@@ -83,7 +49,8 @@ impl Router {
         let record = request.record_location(operation, |key| view.ring.partition_of(key));
         let Some((partition, location)) = record else { return Ok(false) };
 
-        let find = FindRecord { partition, location };
+        let message = PeerRequest::FindRecord { partition, location };
+        let find = Request::new(message, Policy::READ, unpack!(PeerResponse::RecordFound));
         let (is_found, _) = self.route(GroupId::of_partition(partition), find, options).await?;
         Ok(is_found)
     }

@@ -20,7 +20,7 @@ use kvredis::Reply;
 use kvredis::operation::{Lookup, PartialRead};
 use placement::{NodeId, PartitionId};
 
-use super::request::PartitionRead;
+use super::request::{Request, Unpack};
 use super::{Consistency, RequestOptions, Router, Served};
 use crate::replica::reads::ReadResponse;
 use crate::replica::sizes::check_key;
@@ -222,14 +222,15 @@ impl Router {
         options: RequestOptions,
     ) -> Result<(ReadResponse, NodeId), RequestError> {
         let read = ReplicaRead::of_key(partition, key, consistency, Part::Value);
-        let group = GroupId::of_partition(partition);
-
-        match self.route(group, PartitionRead { read, ticket }, options).await? {
-            (PeerResponse::Value { record, staleness_ms }, node) => {
-                Ok((ReadResponse { record, staleness_ms }, node))
+        let unpack: Unpack<ReadResponse> = |response| match response {
+            PeerResponse::Value { record, staleness_ms } => {
+                Ok(ReadResponse { record, staleness_ms })
             }
-            _ => Err(wrong_response()),
-        }
+            other => Err(other.into_rejection()),
+        };
+
+        let group = GroupId::of_partition(partition);
+        self.route(group, Request { ticket, ..Request::read(read, unpack) }, options).await
     }
 
     /// Tries to serve a read locally: a linearizable read with a ticket from memory, or a stale
@@ -281,10 +282,13 @@ impl Router {
         let partition = self.partition_to_read(&key)?;
         let wants_reply = matches!(part, Part::Reply(_));
         let read = ReplicaRead::of_key(partition, key, Consistency::Linearizable, part);
+        let request = Request::read(read, |response| match response {
+            PeerResponse::Part(_) | PeerResponse::Excerpt(_) => Ok(response),
+            other => Err(other.into_rejection()),
+        });
 
         let group = GroupId::of_partition(partition);
-        let (response, node) =
-            self.route(group, PartitionRead { read, ticket: None }, options).await?;
+        let (response, node) = self.route(group, request, options).await?;
 
         let item = match response {
             PeerResponse::Part(reply) if wants_reply => Item::Reply(reply),
@@ -390,6 +394,6 @@ pub(super) fn decode(row: Option<Bytes>) -> Result<Option<Record>, RequestError>
     row.map(Record::decode).transpose().map_err(invalid)
 }
 
-pub(super) fn wrong_response() -> RequestError {
+fn wrong_response() -> RequestError {
     RequestError::Storage { reason: "the response does not match the read".to_owned() }
 }

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::FutureExt;
 use kvadmin::view::View;
 use kvcore::partition::Command;
 use kvcore::routing::{
-    self, Attempt, AttemptResult, LARGE_REQUEST_BYTES, Network, Policy, RouteError,
+    self, Attempt, AttemptResult, CallError, LARGE_REQUEST_BYTES, Network, RouteError,
 };
 pub(super) use kvcore::transaction::driver::ATTEMPT_TIMEOUT;
 use kvcore::transaction::driver::{BACKOFF_MAX, BACKOFF_MIN};
@@ -18,56 +19,105 @@ use super::request::Request;
 use super::{RequestOptions, Router};
 use crate::observability::clients::trace::{Phase, Timer};
 use crate::rpc::error::RequestError;
-use crate::rpc::messages::PeerRequest;
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::memory::Permit;
 use crate::runtime::stall;
 
 pub(super) const BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
 
 impl Router {
-    /// Executes a request on a node that can serve it. Returns the response and that node.
-    pub(super) async fn route<Q: Request>(
+    /// Executes a request on a node that can serve it. Returns the result and that node.
+    pub(super) async fn route<T>(
         &self,
         group: GroupId,
-        request: Q,
+        request: Request<T>,
         options: RequestOptions,
-    ) -> Result<(Q::Response, NodeId), RequestError> {
+    ) -> Result<(T, NodeId), RequestError> {
         let _working = self.ticket.working();
-        let policy = request.policy();
+        let policy = request.policy;
 
-        let call = |attempt| self.attempt(&request, policy, attempt);
+        let call = |attempt| self.attempt(&request, attempt);
         let routed = routing::route(self, &self.ticket, (group, policy), options, call).await;
-        routed.map_err(|error| self.request_error(group, &request, error))
+        routed.map_err(|error| self.request_error(group, &request.message, error))
+    }
+
+    /// Executes a request on a partition's leader, wherever that is.
+    pub(super) async fn call_leader<T>(
+        &self,
+        partition: PartitionId,
+        request: Request<T>,
+        deadline: Instant,
+    ) -> Result<T, RequestError> {
+        let options = RequestOptions { direct: false, deadline };
+        Ok(self.route(GroupId::of_partition(partition), request, options).await?.0)
+    }
+
+    /// Calls one node, which may be this node, without retries. [`LocalStore::execute`] must support the
+    /// request.
+    ///
+    /// [`LocalStore::execute`]: crate::replica::store::LocalStore::execute
+    pub(crate) async fn call(
+        &self,
+        node: NodeId,
+        request: PeerRequest,
+        deadline: Instant,
+    ) -> Result<PeerResponse, CallError> {
+        if node == self.node.id() {
+            // Boxed to keep the futures for the other nodes small.
+            let executed = self.store.execute(node, request, deadline).boxed().await;
+            return Ok(executed.unwrap_or_else(PeerResponse::Rejected));
+        }
+        self.peers.call(node, self.with_confirmations(request), deadline).await
     }
 
     /// Executes a request on one node.
-    async fn attempt<Q: Request>(
+    async fn attempt<T>(
         &self,
-        request: &Q,
-        policy: Policy,
+        request: &Request<T>,
         Attempt { to, deadline, unbudgeted }: Attempt,
-    ) -> AttemptResult<Q::Response> {
-        if request.is_client_write() && stall::is_request_stale() {
+    ) -> AttemptResult<T> {
+        if request.message.is_client_write() && stall::is_request_stale() {
             return Ok(Err(Rejection::Overloaded(Overload::Stall)));
         }
 
+        let policy = request.policy;
         let _timer = Timer::start(if policy.is_read() { Phase::Reading } else { Phase::Executing });
         if to == self.node.id() {
-            return Ok(request.clone().execute(&self.store, deadline).await);
+            return Ok(self.execute_here(request, deadline).await.and_then(request.unpack));
         }
 
-        let message = self.with_confirmations(request.clone().to_peer());
+        let message = self.with_confirmations(request.message.clone());
         let response = match unbudgeted.filter(|_| policy.bytes >= LARGE_REQUEST_BYTES) {
             Some(partition) => Box::pin(self.forward_large(to, partition, message, deadline)).await,
             None => self.peers.call(to, message, deadline).await,
         };
-        response.map(Q::from_peer)
+        response.map(request.unpack)
     }
 
-    fn request_error<Q: Request>(
+    async fn execute_here<T>(
+        &self,
+        request: &Request<T>,
+        deadline: Instant,
+    ) -> Result<PeerResponse, Rejection> {
+        let store = &self.store;
+        let (partition, command, stamp) = match request.message.clone() {
+            PeerRequest::Write { partition, command } => (partition, command, None),
+            PeerRequest::StampedWrite { partition, command, stamp } => {
+                (partition, command, Some(stamp))
+            }
+            // The other requests are boxed, to keep the future of a write small.
+            PeerRequest::ReadSnapshots(read) => {
+                return store.serve_read(store.node, read, request.ticket, deadline).boxed().await;
+            }
+            other => return store.execute(store.node, other, deadline).boxed().await,
+        };
+        store.write(partition, command, stamp, deadline).await.map(PeerResponse::Written)
+    }
+
+    fn request_error(
         &self,
         group: GroupId,
-        request: &Q,
+        request: &PeerRequest,
         error: RouteError<RequestError>,
     ) -> RequestError {
         match error {
@@ -76,7 +126,7 @@ impl Router {
             RouteError::NotLeader(hint) => self.not_leader(group, hint),
             RouteError::OutcomeUnknown => RequestError::OutcomeUnknown,
             RouteError::TooLong => {
-                let bytes = request.clone().to_peer().size();
+                let bytes = request.size();
                 RequestError::ValueTooLarge { bytes, bytes_max: bytes }
             }
             RouteError::WaitEnded(error) => error,
@@ -110,10 +160,9 @@ impl Router {
     /// Returns the client error for a request that passed this node's limits but exceeds the
     /// leader's. Either the leader's value limit is lower, or the batch rewrites values whose sizes
     /// only the leader knows.
-    fn out_of_limits<Q: Request>(&self, request: &Q) -> RequestError {
-        let request = request.clone().to_peer();
+    fn out_of_limits(&self, request: &PeerRequest) -> RequestError {
         if let PeerRequest::Write { command, .. } | PeerRequest::StampedWrite { command, .. } =
-            &request
+            request
             && matches!(command, Command::Batch(_) | Command::Transaction(_))
             && !command.rewritten_keys().is_empty()
         {

@@ -341,37 +341,31 @@ impl Router {
         range: &KeyRange,
         deadline: Instant,
     ) -> Result<ScanResult, RequestError> {
-        let unserved = all_unserved(partitions);
-        let partitions = partitions.to_vec();
-        let range = range.clone();
-        let response = if node == self.node.id() {
-            Ok(self.store.scan(partitions, &range, deadline).await)
-        } else {
-            let request = PeerRequest::ScanRange { partitions, range };
-            self.peers.call(node, request, deadline).await.map(|response| match response {
-                PeerResponse::Scanned(result) => Ok(result),
-                other => Err(other.into_rejection()),
-            })
-        };
+        let request =
+            PeerRequest::ScanRange { partitions: partitions.to_vec(), range: range.clone() };
 
-        match response {
-            Ok(Ok(result)) => {
+        match self.call(node, request, deadline).await {
+            Ok(PeerResponse::Scanned(result)) => {
                 self.unresponsive.remove(node);
                 let Some((partition, is_overdue)) = result.locked else { return Ok(result) };
                 return Err(RequestError::Locked { partition, is_overdue });
             }
-            Ok(Err(Rejection::Disputed { partition })) => {
+            Ok(PeerResponse::Rejected(Rejection::Disputed { partition })) => {
                 return Err(RequestError::Disputed { partition });
             }
-            Ok(Err(Rejection::Closed(closure))) => return Err(RequestError::Closed(closure)),
-            Ok(Err(Rejection::Overloaded(cause))) => return Err(RequestError::Overloaded(cause)),
+            Ok(PeerResponse::Rejected(Rejection::Closed(closure))) => {
+                return Err(RequestError::Closed(closure));
+            }
+            Ok(PeerResponse::Rejected(Rejection::Overloaded(cause))) => {
+                return Err(RequestError::Overloaded(cause));
+            }
             Err(CallError::NotSent(NotSent::Overloaded)) => {
                 return Err(RequestError::Overloaded(Overload::PeerQueue));
             }
             Err(CallError::Lost | CallError::Deadline) => self.unresponsive.add(node),
-            Ok(Err(_)) | Err(CallError::NotSent(_)) => {}
+            Ok(_) | Err(CallError::NotSent(_)) => {}
         }
-        Ok(unserved)
+        Ok(all_unserved(partitions))
     }
 }
 

@@ -6,24 +6,19 @@ use std::time::Instant;
 
 use futures_util::future::{join_all, try_join_all};
 use kvcore::partition::Limits;
-use kvcore::partition::transaction::Holder;
-use kvcore::routing::Policy;
 use kvcore::routing::candidates;
 use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, Cluster};
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::Runtime;
-use kvcore::transaction::serve;
 use kvcore::{GroupId, Rejection};
 use placement::{NodeId, PartitionId};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::Router;
-use super::reads::wrong_response;
-use super::request::{PartitionRead, Request};
+use super::request::Request;
 use crate::observability::clients::trace::{Phase, Timer};
 use crate::replica::serve::HomeQuery;
-use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::rpc::reads::ReplicaRead;
@@ -31,32 +26,6 @@ use crate::transport::CallError;
 
 /// A node gets another request once the keys have this size, so that no frame holds up its connection.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct IsUncommitted(pub Holder);
-
-impl Request for IsUncommitted {
-    type Response = bool;
-
-    fn policy(&self) -> Policy {
-        Policy::READ
-    }
-
-    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<bool, Rejection> {
-        serve::is_uncommitted(store, self.0, deadline).await
-    }
-
-    fn to_peer(self) -> PeerRequest {
-        PeerRequest::IsUncommitted(self.0)
-    }
-
-    fn from_peer(response: PeerResponse) -> Result<bool, Rejection> {
-        match response {
-            PeerResponse::IsUncommitted(is_uncommitted) => Ok(is_uncommitted),
-            other => Err(other.into_rejection()),
-        }
-    }
-}
 
 impl Router {
     /// Reads from the presumed leaders, and then routes each request that they have not served.
@@ -73,25 +42,13 @@ impl Router {
         let mut routed = Vec::new();
         for ((partition, request), response) in requests.into_iter().zip(&responses) {
             if response.is_none() {
-                routed.push(Box::pin(self.route_snapshot(partition, request, deadline)));
+                let read = ReplicaRead::of_snapshots([(partition, request)]);
+                let request = Request::read(read, PeerResponse::into_snapshot);
+                routed.push(Box::pin(self.call_leader(partition, request, deadline)));
             }
         }
         let mut routed = try_join_all(routed).await?.into_iter();
         Ok(responses.into_iter().filter_map(|it| it.or_else(|| routed.next())).collect())
-    }
-
-    async fn route_snapshot(
-        &self,
-        partition: PartitionId,
-        request: SnapshotRequest,
-        deadline: Instant,
-    ) -> Result<SnapshotResponse, RequestError> {
-        let read = ReplicaRead::of_snapshots([(partition, request)]);
-        let response =
-            self.call_leader(partition, PartitionRead { read, ticket: None }, deadline).await?;
-
-        let PeerResponse::Snapshots(mut results) = response else { return Err(wrong_response()) };
-        results.pop().and_then(Result::ok).ok_or_else(wrong_response)
     }
 
     /// Makes one attempt on each presumed leader. Returns `None` for the requests that were not served.
@@ -183,14 +140,7 @@ impl Router {
     ) -> Vec<Result<SnapshotResponse, Rejection>> {
         let deadline = deadline.min(Instant::now() + self.scaled(ATTEMPT_TIMEOUT));
         let _timer = Timer::start(Phase::Reading);
-        if node == self.node.id() {
-            // Boxed to keep the futures for the other nodes small.
-            return Box::pin(self.store.read_snapshots(node, batch.partitions, deadline))
-                .await
-                .unwrap_or_default();
-        }
-        let request = self.with_confirmations(PeerRequest::ReadSnapshots(batch));
-        match self.peers.call(node, request, deadline).await {
+        match self.call(node, PeerRequest::ReadSnapshots(batch), deadline).await {
             Ok(PeerResponse::Snapshots(results)) => return results,
             Err(CallError::Lost | CallError::Deadline) => self.unresponsive.add(node),
             Ok(_) | Err(CallError::NotSent(_)) => {}

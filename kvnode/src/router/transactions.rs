@@ -6,16 +6,14 @@ use std::time::Instant;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvcore::cluster::Health;
 use kvcore::routing::Policy;
-use kvcore::{GroupId, Overload, Rejection};
+use kvcore::{GroupId, Overload};
 use kvredis::script::{Script, ScriptId};
 use kvredis::transaction::{Scope, Transaction, Verdict};
-use placement::PartitionId;
 
-use super::request::Request;
+use super::request::{Request, unpack};
 use super::route::ATTEMPT_TIMEOUT;
 use super::{RequestOptions, Router};
 use crate::replica::sizes::check_key;
-use crate::replica::store::LocalStore;
 use crate::replica::transactions::RemoteSource;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
@@ -30,40 +28,6 @@ pub enum Site {
     /// On this node, with any keys. If they are in use or their values are large, the verdict is
     /// [`Verdict::Contended`].
     HereOnce,
-}
-
-#[derive(Clone, Debug)]
-struct Transact {
-    partition: PartitionId,
-    transaction: Box<Transaction>,
-}
-
-impl Request for Transact {
-    type Response = Verdict;
-
-    fn policy(&self) -> Policy {
-        Policy::WRITE.with_bytes(self.transaction.size())
-    }
-
-    fn is_client_write(&self) -> bool {
-        true
-    }
-
-    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Verdict, Rejection> {
-        store.transact((self.partition, None), *self.transaction, deadline).await
-    }
-
-    fn to_peer(self) -> PeerRequest {
-        let Self { partition, transaction } = self;
-        PeerRequest::Transact { partition, transaction, confirmation: None }
-    }
-
-    fn from_peer(response: PeerResponse) -> Result<Verdict, Rejection> {
-        match response {
-            PeerResponse::Transacted(verdict) => Ok(verdict),
-            other => Err(other.into_rejection()),
-        }
-    }
 }
 
 impl Router {
@@ -102,7 +66,11 @@ impl Router {
         };
         check_key(anchor)?;
         let partition = self.partition_of(anchor)?;
-        let request = Transact { partition, transaction: Box::new(transaction) };
+
+        let policy = Policy::WRITE.with_bytes(transaction.size());
+        let transaction = Box::new(transaction);
+        let message = PeerRequest::Transact { partition, transaction, confirmation: None };
+        let request = Request::new(message, policy, unpack!(PeerResponse::Transacted));
         Ok(self.route(GroupId::of_partition(partition), request, options).await?.0)
     }
 

@@ -8,7 +8,7 @@ use kvcore::routing::writes::{Encoding, WriteRequest, Writer};
 use kvcore::transaction::driver::Allowance;
 use kvcore::transaction::runtime::Runtime;
 
-use super::request::Write;
+use super::request::Request;
 use super::{RequestOptions, Router, Served};
 use crate::rate_limits::Grant;
 use crate::replica::sizes::check_command;
@@ -61,7 +61,7 @@ impl Router {
         let partition = self.partition_of(key.ok_or(RequestError::KeyLength { bytes: 0 })?)?;
         let group = GroupId::of_partition(partition);
         let (outcome, node) =
-            self.route(group, Write { partition, command, stamp }, options).await?;
+            self.route(group, Request::write(partition, command, stamp), options).await?;
         Ok(self.served(outcome, partition, node, None))
     }
 }

@@ -414,6 +414,14 @@ impl PeerResponse {
         if let Self::Rejected(rejection) = self { rejection } else { Rejection::OutcomeUnknown }
     }
 
+    /// Returns the result of a read of one snapshot.
+    pub fn into_snapshot(self) -> Result<SnapshotResponse, Rejection> {
+        match self {
+            Self::Snapshots(mut results) => results.pop().unwrap_or(Err(Rejection::Malformed)),
+            other => Err(other.into_rejection()),
+        }
+    }
+
     /// Returns the newest feature level that both nodes support, given the response to
     /// [`PeerRequest::SupportedLevel`].
     #[must_use]

@@ -153,7 +153,7 @@ async fn poll(router: Arc<Router>, mut request: EventPoll) -> Response {
 }
 
 async fn renew(router: Arc<Router>, request: RenewalRequest, grace: Duration) -> Response {
-    match router.keep_events(request.partition, Instant::now() + request.timeout).await {
+    match router.keep_events(request.partition, false, Instant::now() + request.timeout).await {
         Ok(kept) => Response::Renewed(request, kept),
         Err(error) if request.needs_probe => {
             let probe = router.probe(request.partition, grace).await;

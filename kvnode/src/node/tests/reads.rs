@@ -85,7 +85,8 @@ async fn a_request_for_events_sleeps_until_its_partition_is_written() {
     let dir = TempDir::new().unwrap();
     let node = single_node(&dir).await;
     let partition = node.view().load().unwrap().ring.partition_of(b"k");
-    let (kept, _) = node.router().keep_events(partition, within(TIMEOUT).deadline).await.unwrap();
+    let (kept, _) =
+        node.router().keep_events(partition, false, within(TIMEOUT).deadline).await.unwrap();
     let (store, since) = (node.router().store(), kept.since);
     let mut cursor = EventCursor { partition, after: since, kept_since: since, seen: LogIndex(0) };
     wait_for("a current replica", async || {
