@@ -226,7 +226,8 @@ impl PeerHandler {
         if let Some(SingleKey { partition, key, consistency, confirmation }) = read.single_key() {
             ticket = serve::begin_forwarded_read(store, partition, from, confirmation);
             if read.part == Part::Value
-                && let Some(stored) = store.read_fast((partition, ticket), key, consistency)
+                && let Some(stored) =
+                    store.read_fast((partition, ticket), key, consistency).transpose()
             {
                 return responder.respond(stored.map_or_else(PeerResponse::Rejected, Into::into));
             }

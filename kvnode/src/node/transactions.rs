@@ -30,7 +30,7 @@ impl TransactionService for Node {
     }
 
     fn leads(&self, partition: PartitionId) -> bool {
-        self.router().leads_locally(partition)
+        self.router().store().leads(partition)
     }
 
     fn load_script<'a>(&'a self, script: &'a Script) -> BoxFuture<'a, Result<(), Reply>> {

@@ -13,7 +13,7 @@ use kvcore::partition::{Command, EventAvailability, KeyEvent, Prefixes};
 use kvcore::watch::events::{
     Confirmation, EventCursor, EventsFound, PartitionUpdate, Retention, SILENCE_MAX,
 };
-use kvcore::{Generation, GroupId, Level, LogIndex, Rejection, Reply, Time, Version};
+use kvcore::{Generation, GroupId, LogIndex, Rejection, Reply, Time, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
 use tokio::sync::{Semaphore, broadcast};
@@ -126,15 +126,9 @@ impl LocalStore {
 
         // The replica may have been removed or replaced since it applied the command.
         let replica = replica.filter(|(_, progress)| progress.state.version >= retention.since);
-        let (record, progress) =
-            replica.ok_or(Rejection::NoReplica { epoch: self.view.epoch() })?;
+        let (record, progress) = replica.ok_or_else(|| self.no_replica())?;
         let log = AppliedLog { last: progress.applied, term_ranges: record.term_ranges };
         Ok(Retention { log: Some(log), ..retention })
-    }
-
-    /// Whether the cluster has reached a feature level.
-    pub fn has_level(&self, level: Level) -> bool {
-        self.view.with(|view| view.is_some_and(|view| view.state.level >= level))
     }
 
     /// Whether this node has a replica of the partition that was recently in contact with a leader.

@@ -22,8 +22,7 @@ impl LocalStore {
         partition: PartitionId,
         read: impl Future<Output = T>,
     ) -> Result<T, Rejection> {
-        let leads = || self.groups.load().of_partition(partition).is_some_and(|it| it.is_leader);
-        let result = unless(|| self.reads_hang() && !leads(), read).await;
+        let result = unless(|| self.reads_hang() && !self.leads(partition), read).await;
         result.ok_or_else(|| Rejection::NotLeader {
             leader: self.remote_leader(partition),
             epoch: self.view.epoch(),

@@ -68,8 +68,7 @@ impl LocalStore {
 
     /// Returns whether to reject a write that would not complete within `timeout`, and counts it.
     pub(crate) fn sheds(&self, partition: PartitionId, timeout: Duration, now: Instant) -> bool {
-        let sheds = !self.core.budget().has_time(timeout, now)
-            && self.groups.load().of_partition(partition).is_some_and(|it| it.is_leader);
+        let sheds = !self.core.budget().has_time(timeout, now) && self.leads(partition);
         if sheds {
             self.counters.shed.increment(1);
         }
@@ -183,9 +182,7 @@ impl LocalStore {
         if keys.is_empty() {
             return Rewritten::Bytes(0);
         }
-        let groups = self.groups.load();
-        let leads_here = groups.of_partition(partition).is_some_and(|group| group.is_leader);
-        let Some(replica) = self.replica(partition).filter(|_| leads_here) else {
+        let Some(replica) = self.replica(partition).filter(|_| self.leads(partition)) else {
             return Rewritten::Bytes(0);
         };
         let generation = replica.gate.generation();

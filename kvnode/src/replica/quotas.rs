@@ -14,14 +14,10 @@ use crate::runtime::clock;
 
 impl LocalStore {
     pub(crate) fn quota_writes(&self) -> QuotaWrites {
-        let groups = self.groups.load();
-        let is_led = |partition: &PartitionId| {
-            groups.of_partition(*partition).is_some_and(|it| it.is_leader)
-        };
-
         let partitions =
             self.view.load().into_iter().flat_map(|view| view.ring.partition_bits().partitions());
-        QuotaWrites { written: self.quotas.written(), led: partitions.filter(is_led).collect() }
+        let led = partitions.filter(|partition| self.leads(*partition)).collect();
+        QuotaWrites { written: self.quotas.written(), led }
     }
 
     /// Performs a linearizable read of whether an idempotency record exists.

@@ -93,13 +93,13 @@ impl LocalStore {
         deadline: Instant,
     ) -> Result<ReadResponse, Rejection> {
         self.replica_to_read(partition, key)?;
+        let no_replica = || self.no_replica();
         let (record, staleness_ms) = match consistency {
             Consistency::Linearizable => {
                 let wait_until = serve::lock_deadline(self, deadline);
                 (serve::read_key(self, (partition, ticket), key, wait_until, deadline).await?, None)
             }
             Consistency::Stale => {
-                let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
                 let staleness_bound = self.staleness_bound(partition).ok_or_else(no_replica)?;
                 let Stored { record, lock, needs_tick, .. } =
                     serve::read_stored(self, partition, key).await?;
@@ -108,7 +108,6 @@ impl LocalStore {
                 (record, Some(staleness_bound.age_with_lock_ms(lock).ok_or_else(no_replica)?))
             }
         };
-        let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
         let replica = self.replica(partition).ok_or_else(no_replica)?;
         let record = self.finish_read(&replica, kind_of(consistency), key, record);
         Ok(ReadResponse { record, staleness_ms })
@@ -137,55 +136,31 @@ impl LocalStore {
         (partition, ticket): (PartitionId, Option<ReadTicket>),
         key: &[u8],
         consistency: Consistency,
-    ) -> Option<Result<ReadResponse, Rejection>> {
-        if consistency == Consistency::Linearizable && ticket.is_none() {
-            return None;
-        }
+    ) -> Result<Option<ReadResponse>, Rejection> {
+        let ticket = match (consistency, ticket) {
+            (Consistency::Linearizable, None) => return Ok(None),
+            (Consistency::Linearizable, Some(ticket)) => Some(ticket),
+            (Consistency::Stale, _) => None,
+        };
+        let replica = self.replica_to_read(partition, key)?;
 
-        let replica = match self.replica_to_read(partition, key) {
-            Ok(replica) => replica,
-            Err(rejection) => return Some(Err(rejection)),
+        let (record, staleness_ms) = if let Some(ticket) = ticket {
+            let read = serve::read_from_memory(self, &replica.gate, partition, key, ticket);
+            let Cached::Hit(record) = immediately(read)? else { return Ok(None) };
+            self.counters.linearizable(ticket.is_leased()).increment(1);
+            (record, None)
+        } else {
+            let bound = self.staleness_bound(partition).ok_or_else(|| self.no_replica())?;
+            let read = self.read_in_memory(&replica, partition, key);
+            let Cached::Hit(record) = immediately(read)? else { return Ok(None) };
+            // If the staleness is unknown, fall back to the slow path.
+            let Some(age_ms) = bound.age_ms() else { return Ok(None) };
+            self.counters.stale.increment(1);
+            (record, Some(age_ms))
         };
 
-        let staleness_bound = match consistency {
-            Consistency::Linearizable => None,
-            Consistency::Stale => match self.staleness_bound(partition) {
-                None => {
-                    let epoch = self.view.epoch();
-                    return Some(Err(Rejection::NoReplica { epoch }));
-                }
-                known => known,
-            },
-        };
-
-        let fast = match consistency {
-            Consistency::Linearizable => {
-                immediately(serve::read_from_memory(self, &replica.gate, partition, key, ticket?))
-            }
-            Consistency::Stale => immediately(self.read_in_memory(&replica, partition, key)),
-        };
-        match fast {
-            Ok(Cached::Hit(record)) => {
-                let staleness_ms = match staleness_bound {
-                    None => {
-                        self.counters.linearizable(ticket?.is_leased()).increment(1);
-                        None
-                    }
-                    Some(staleness_bound) => {
-                        // If the staleness is unknown, fall back to the slow path.
-                        let age_ms = staleness_bound.age_ms()?;
-                        self.counters.stale.increment(1);
-                        Some(age_ms)
-                    }
-                };
-                Some(Ok(ReadResponse {
-                    record: self.finish_read(&replica, kind_of(consistency), key, record),
-                    staleness_ms,
-                }))
-            }
-            Ok(Cached::Miss) => None,
-            Err(rejection) => Some(Err(rejection)),
-        }
+        let record = self.finish_read(&replica, kind_of(consistency), key, record);
+        Ok(Some(ReadResponse { record, staleness_ms }))
     }
 
     pub(super) fn replica_to_read(
@@ -197,7 +172,7 @@ impl LocalStore {
         if self.closing.load(Ordering::Acquire) {
             return Err(Rejection::ShuttingDown);
         }
-        self.replica(partition).ok_or_else(|| Rejection::NoReplica { epoch: self.view.epoch() })
+        self.replica(partition).ok_or_else(|| self.no_replica())
     }
 
     /// Counts a read, and returns its record with the expiry time converted to wall time.

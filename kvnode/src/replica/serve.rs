@@ -94,8 +94,7 @@ impl Store for LocalStore {
     }
 
     fn gate(&self, partition: PartitionId) -> Result<Arc<ReadGate>, Rejection> {
-        let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
-        Ok(self.replica(partition).ok_or_else(no_replica)?.gate)
+        Ok(self.replica(partition).ok_or_else(|| self.no_replica())?.gate)
     }
 
     fn has_leases(&self) -> bool {

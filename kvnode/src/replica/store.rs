@@ -196,6 +196,15 @@ impl LocalStore {
         (replica.gate.applied().get() > 0).then(|| replica.clone())
     }
 
+    pub(super) fn no_replica(&self) -> Rejection {
+        Rejection::NoReplica { epoch: self.view.epoch() }
+    }
+
+    /// Whether this node believes that it leads a partition.
+    pub(crate) fn leads(&self, partition: PartitionId) -> bool {
+        self.groups.load().of_partition(partition).is_some_and(|group| group.is_leader)
+    }
+
     /// Whether the replica and its generation are still current. Call it after a read, because the
     /// data of a removed replica or a replaced generation may be swept during the read.
     pub(crate) fn is_current(

@@ -300,7 +300,8 @@ impl LocalStore {
         deadline: Instant,
     ) -> Result<Option<Record>, Rejection> {
         let consistency = Consistency::Linearizable;
-        let stored = self.read_fast((partition, ticket), key, consistency).unwrap_or_else(|| {
+        let cached = self.read_fast((partition, ticket), key, consistency);
+        let stored = cached.transpose().unwrap_or_else(|| {
             let deadline = deadline.min(Instant::now() + self.view.scaled(CONFIRM_TIME_MAX));
             // Unlike `block_on`, a task does not panic if the runtime stops.
             let store = self.clone();

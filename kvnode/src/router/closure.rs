@@ -9,6 +9,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvcore::Level;
 use kvcore::partition::Closure;
 use kvcore::transaction::driver::cleanup;
+use kvcore::transaction::runtime::Runtime;
 use placement::PartitionId;
 
 use super::route::ATTEMPT_TIMEOUT;
@@ -39,7 +40,7 @@ impl Router {
     /// Returns the cluster's closure, for requests that no single replica serves. This sends nothing if
     /// the node has replicas and all of them are open.
     pub(crate) async fn closure(&self) -> Option<Closure> {
-        if !self.store.has_level(Level::CLOSURES) {
+        if self.level() < Level::CLOSURES {
             return None;
         }
         let closed = self.local_closures().find(|(_, closure)| closure.is_some());

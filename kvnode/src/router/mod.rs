@@ -323,10 +323,6 @@ impl Router {
         }
     }
 
-    pub(crate) fn leads_locally(&self, partition: PartitionId) -> bool {
-        self.store.groups.load().of_partition(partition).is_some_and(|group| group.is_leader)
-    }
-
     /// Returns the share of requests misrouted since the last call, per mille.
     pub(crate) fn take_misrouted_per_mille(&self) -> u32 {
         self.route_counts.take_per_mille()

@@ -245,24 +245,21 @@ impl Router {
         if consistency == Consistency::Stale && self.store.is_sick() {
             return None;
         }
-        let response =
-            match (self.store.read_fast((partition, ticket), key, consistency), consistency) {
-                (Some(response), _) => response,
-                // The value is not in memory, but the local disk is still closer than another node.
-                (None, Consistency::Stale) => {
-                    let _working = self.ticket.working();
-                    Box::pin(self.store.read((partition, None), key, consistency, options.deadline))
-                        .await
-                }
-                (None, Consistency::Linearizable) => return None,
-            };
-        response.ok()
+        match self.store.read_fast((partition, ticket), key, consistency).ok()? {
+            // The value is not in memory, but the local disk is still closer than another node.
+            None if consistency == Consistency::Stale => {
+                let _working = self.ticket.working();
+                let read = self.store.read((partition, None), key, consistency, options.deadline);
+                Box::pin(read).await.ok()
+            }
+            cached => cached,
+        }
     }
 
     /// Returns whether this node leads the key's partition, or its replica shows that the value is small.
     fn is_cheap_to_read(&self, key: &[u8]) -> bool {
         let Ok(partition) = self.partition_to_read(key) else { return false };
-        if self.leads_locally(partition) {
+        if self.store.leads(partition) {
             return true;
         }
 

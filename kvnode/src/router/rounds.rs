@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use futures_util::stream;
 use kvcore::Level;
+use kvcore::transaction::runtime::Runtime;
 use kvcore::transaction::serve::rounds::{
     self, Confirmations, ROUND_READS_MAX, Voters, WaitingRead,
 };
@@ -40,7 +41,7 @@ impl Router {
     /// every read that shares the attempt has arrived. At feature level 18, translates the read instead.
     pub(super) fn with_confirmations(&self, mut request: PeerRequest) -> PeerRequest {
         request = match request {
-            PeerRequest::ReadSnapshots(read) if !self.store.has_level(Level::LIST_READS) => {
+            PeerRequest::ReadSnapshots(read) if self.level() < Level::LIST_READS => {
                 return legacy::reads::to_level_18(read);
             }
             other => other,
@@ -48,7 +49,7 @@ impl Router {
 
         request.confirm_leaders(|partition| {
             let confirmation = self.store.groups.load().confirmation(partition);
-            confirmation.filter(|_| self.store.has_level(Level::CONFIRMED_READS))
+            confirmation.filter(|_| self.level() >= Level::CONFIRMED_READS)
         });
         request
     }
