@@ -6,9 +6,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use kvcore::Rejection;
 use kvcore::partition::Command;
-use kvcore::partition::transaction::Lock;
+use kvcore::partition::transaction::{Intent, Lock};
 use kvcore::read_gate::ReadGate;
-use kvcore::transaction::serve::{self, Holders};
+use kvcore::transaction::serve::{self, Holders, Replica};
 use placement::PartitionId;
 use storage::{CacheLookup, LockRange, ReadPoint, StorageError, decode_lock};
 
@@ -76,27 +76,36 @@ impl LocalStore {
         with_locks: bool,
         deadline: Instant,
     ) -> Result<TransactionStatus, Rejection> {
-        let ticket = serve::begin_read(self, partition, deadline).await?;
-        let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
-        let replica = self.replica(partition).filter(|it| it.gate.has_applied(&ticket));
-        let replica = replica.ok_or_else(no_replica)?;
-        let generation = replica.gate.generation();
-        let needs_cut = replica.gate.locks().needs_cut();
+        let read = |replica: Replica| async move {
+            let needs_cut = replica.gate.locks().needs_cut();
+            let writing_locks = match with_locks {
+                true => self.intent_locks(partition, Intent::is_writing, RECOVERIES_MAX).await?,
+                false => Vec::new(),
+            };
+            Ok(TransactionStatus { needs_cut, writing_locks })
+        };
+        serve::as_leader(self, (partition, None), 0, deadline, read).await
+    }
+
+    /// Returns a lock of each wanted intent in the local replica, up to `count_max`.
+    pub(crate) async fn intent_locks(
+        &self,
+        partition: PartitionId,
+        is_wanted: fn(&Intent) -> bool,
+        count_max: usize,
+    ) -> Result<Vec<Lock>, Rejection> {
         let list = move |point: &ReadPoint| {
             let mut locks = Vec::new();
             point.intents(partition, |intent| {
-                locks.extend(intent.is_writing().then_some(intent.lock));
-                if locks.len() < RECOVERIES_MAX {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
+                locks.extend(is_wanted(&intent).then_some(intent.lock));
+                match locks.len() < count_max {
+                    true => ControlFlow::Continue(()),
+                    false => ControlFlow::Break(()),
                 }
             })?;
             Ok(locks)
         };
-        let writing_locks = if with_locks { self.list(partition, list).await? } else { Vec::new() };
-        let is_current = self.is_current(partition, &replica, generation);
-        is_current.then_some(TransactionStatus { needs_cut, writing_locks }).ok_or_else(no_replica)
+        self.list(partition, list).await
     }
 
     /// Reads a partition's rows at a new read point, on a blocking thread.

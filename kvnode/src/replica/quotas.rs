@@ -5,7 +5,7 @@ use std::time::Instant;
 use kvcore::Rejection;
 use kvcore::partition::RecordLocation;
 use kvcore::partition::system::IdempotencyRecord;
-use kvcore::transaction::serve;
+use kvcore::transaction::serve::{self, Replica};
 use placement::PartitionId;
 
 use super::store::LocalStore;
@@ -27,27 +27,20 @@ impl LocalStore {
         location: &RecordLocation,
         deadline: Instant,
     ) -> Result<bool, Rejection> {
-        let ticket = serve::begin_read(self, partition, deadline).await?;
-        let replica = self.replica(partition).filter(|it| it.gate.has_applied(&ticket));
-        let replica = replica.ok_or(Rejection::NotNow)?;
-        let generation = replica.gate.generation();
-        let clock_ms = replica.gate.clock_ms(clock::now());
-
-        for row in location.rows() {
-            let Some(value) = self.read_row(partition, generation.system(), &row).await? else {
-                continue;
-            };
-            let record = IdempotencyRecord::decode(&value)
-                .map_err(|error| Rejection::Storage { reason: error.to_string() })?;
-            if record.until_ms > clock_ms {
-                return Ok(true);
+        let find = |Replica { gate, generation, .. }: Replica| async move {
+            let clock_ms = gate.clock_ms(clock::now());
+            for row in location.rows() {
+                let Some(value) = self.read_row(partition, generation.system(), &row).await? else {
+                    continue;
+                };
+                let record = IdempotencyRecord::decode(&value)
+                    .map_err(|error| Rejection::Storage { reason: error.to_string() })?;
+                if record.until_ms > clock_ms {
+                    return Ok(true);
+                }
             }
-        }
-
-        if self.is_current(partition, &replica, generation) {
             Ok(false)
-        } else {
-            Err(Rejection::NotNow)
-        }
+        };
+        serve::as_leader(self, (partition, None), 0, deadline, find).await
     }
 }

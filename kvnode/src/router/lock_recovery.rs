@@ -91,7 +91,8 @@ impl Router {
             let mut stuck = Vec::new();
             for (partition, gate) in led.iter().filter(|(_, gate)| gate.locks().intents() > 0) {
                 let clock_ms = gate.clock_ms(clock::now());
-                for lock in self.locks_of(*partition).await {
+                let locks = self.store.intent_locks(*partition, |_| true, usize::MAX).await;
+                for lock in locks.unwrap_or_default() {
                     oldest_ms = oldest_ms.max(clock_ms.saturating_sub(lock.since_ms));
                     if recovery::is_abandoned(&lock, clock_ms) {
                         self.store.recoveries.request(*partition, Recovery::Overdue(lock));
@@ -149,19 +150,6 @@ impl Router {
         };
         let orphans = self.store.list(home, list).await.unwrap_or_default();
         cleanup::forget_orphans(self, home, orphans).await;
-    }
-
-    /// Returns a lock of each intent in the local replica.
-    async fn locks_of(&self, partition: PartitionId) -> Vec<Lock> {
-        let list = move |point: &ReadPoint| {
-            let mut locks = Vec::new();
-            point.intents(partition, |intent| {
-                locks.push(intent.lock);
-                ControlFlow::Continue(())
-            })?;
-            Ok(locks)
-        };
-        self.store.list(partition, list).await.unwrap_or_default()
     }
 
     /// Returns the partitions that this node leads and whose gates match.
