@@ -137,7 +137,8 @@ impl PeerService for PeerHandler {
             PeerRequest::Register(registration) => {
                 let service = self.clone();
                 tokio::spawn(async move {
-                    responder.respond(service.register(registration, deadline).await);
+                    let registered = service.register(registration, deadline).await;
+                    responder.respond(registered.unwrap_or_else(PeerResponse::Rejected));
                 });
             }
             PeerRequest::FetchView { newer_than } => responder.respond(self.view(newer_than)),
@@ -263,33 +264,28 @@ impl PeerHandler {
     }
 
     /// Registers a node, and responds with a view that includes it.
-    async fn register(&self, registration: Registration, deadline: Instant) -> PeerResponse {
+    async fn register(
+        &self,
+        registration: Registration,
+        deadline: Instant,
+    ) -> Result<PeerResponse, Rejection> {
         if self.local.view().load().is_none() {
-            return PeerResponse::Rejected(Rejection::NotInitialised);
+            return Err(Rejection::NotInitialised);
         }
         let id = registration.id;
         let command = ClusterCommand::Register(registration);
-        match self.router.cluster(command, deadline).await {
-            Ok(ClusterOutcome::Done | ClusterOutcome::Truncate(_) | ClusterOutcome::Planned(_)) => {
-            }
-            Ok(ClusterOutcome::Unknown) => {
-                return PeerResponse::Rejected(Rejection::OutcomeUnknown);
-            }
-            Ok(ClusterOutcome::Rejected(rejection)) => {
-                return PeerResponse::Rejected(Rejection::Cluster(rejection));
-            }
-            Err(error) => return PeerResponse::Rejected(rejection(error)),
+        match self.router.cluster(command, deadline).await.map_err(rejection)? {
+            ClusterOutcome::Done | ClusterOutcome::Truncate(_) | ClusterOutcome::Planned(_) => {}
+            ClusterOutcome::Unknown => return Err(Rejection::OutcomeUnknown),
+            ClusterOutcome::Rejected(rejection) => return Err(Rejection::Cluster(rejection)),
         }
         let visible = self.local.view().wait_until(|view| view.node(id).is_some());
         let view = match timeout(REGISTRATION_VISIBLE_TIMEOUT, visible).await {
-            Ok(view) => Some(view),
+            Ok(view) => view,
             // The new node gets later views from group 0's leader.
-            Err(_elapsed) => self.local.view().load(),
+            Err(_elapsed) => self.local.view().load().ok_or(Rejection::NotInitialised)?,
         };
-        match view {
-            Some(view) => PeerResponse::Registered(Box::new((*view.state).clone())),
-            None => PeerResponse::Rejected(Rejection::NotInitialised),
-        }
+        Ok(PeerResponse::Registered(Box::new((*view.state).clone())))
     }
 }
 

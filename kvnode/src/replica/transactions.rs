@@ -89,7 +89,8 @@ impl LocalStore {
         let tag = tag_of(anchor);
         let (reply, verdict) = oneshot::channel();
         let memory = self.transactions.admit(partition, transaction.size(), deadline).await?;
-        if self.transactions.push(&tag, (transaction, ticket), deadline, reply, memory) {
+        let waiting = QueuedTransaction::new(transaction, ticket, deadline, reply, memory);
+        if self.transactions.push(&tag, waiting) {
             tokio::spawn(self.clone().drive(partition, tag));
         }
         let verdict = timeout_at(deadline.into(), verdict).await;

@@ -147,30 +147,21 @@ impl Deref for Router {
 
 impl Router {
     pub(crate) fn new(node: LocalNode, store: LocalStore, peers: Peers) -> Self {
-        let hints = LeaderHints::default();
-        let unresponsive = UnresponsiveNodes::default();
-        let route_counts = RouteCounts::default();
-        let scans = Semaphore::new(scan::SCANS_MAX);
-        let reads = Coalesced::default();
-        let indexes = Coalesced::default();
-        let readers = Arc::new(Semaphore::new(backup::READERS_MAX));
-        let snapshots = Arc::new(Semaphore::new(backup::SNAPSHOTS_MAX));
-        let outages = Outages::new(store.core.memory());
         let state = RouterState {
+            outages: Outages::new(store.core.memory()),
             node,
             store,
             peers,
-            hints,
-            unresponsive,
-            outages,
-            route_counts,
-            scans,
+            hints: LeaderHints::default(),
+            unresponsive: UnresponsiveNodes::default(),
+            route_counts: RouteCounts::default(),
+            scans: Semaphore::new(scan::SCANS_MAX),
             large_scans: Semaphore::new(scan::LARGE_SCANS_MAX),
-            readers,
+            readers: Arc::new(Semaphore::new(backup::READERS_MAX)),
             change_readers: Arc::new(Semaphore::new(changes::READERS_MAX)),
-            snapshots,
-            reads,
-            indexes,
+            snapshots: Arc::new(Semaphore::new(backup::SNAPSHOTS_MAX)),
+            reads: Coalesced::default(),
+            indexes: Coalesced::default(),
             coordination: Coordination::default(),
             cutting: tokio::sync::Mutex::default(),
             was_ready: AtomicBool::new(false),
@@ -260,12 +251,6 @@ impl Router {
     #[must_use]
     pub fn view(&self) -> Option<Arc<View>> {
         self.node.view().load()
-    }
-
-    /// Returns the current epoch, or 0 before the node belongs to a cluster.
-    #[must_use]
-    pub fn epoch(&self) -> Epoch {
-        self.node.view().epoch()
     }
 
     /// Checks whether a load balancer should send requests to this node.

@@ -6,7 +6,7 @@
 //! has also found no leader.
 
 use std::collections::HashMap;
-use std::future::pending;
+use std::future::{pending, ready};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -147,34 +147,13 @@ impl Router {
         partitions.iter().copied().find(|it| outages.get(it).copied().is_some_and(&is_wanted))
     }
 
-    /// Admits a request for an unavailable partition. Returns a permit to wait, or `None` if the
-    /// pool is full but a probe has found a leader.
-    pub(super) async fn admit_in_outage(
-        &self,
-        partition: PartitionId,
-        bytes: usize,
-        deadline: Instant,
-    ) -> Result<Option<Permit>, RequestError> {
-        let permit = self.outages.try_wait(&self.ticket, bytes);
-        if permit.is_none() {
-            self.require_leader(partition, deadline).await?;
-        }
-        Ok(permit)
-    }
-
     /// Fails unless a probe finds the partition's leader. Concurrent callers share a probe.
     pub(super) async fn require_leader(
         &self,
         partition: PartitionId,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        let probe = shared::call(
-            self,
-            &self.outages.probes,
-            &partition,
-            Box::pin(self.find_leader(partition)),
-        );
-        let found = timeout_at(deadline.into(), probe).await;
+        let found = timeout_at(deadline.into(), self.has_leader(partition)).await;
         if found.unwrap_or(false) {
             self.note_successes(&[partition]);
             return Ok(());
@@ -185,20 +164,19 @@ impl Router {
 
     /// Returns the partitions whose leader this node can reach. Concurrent callers share probes.
     pub(crate) async fn find_leaders(&self, partitions: Vec<PartitionId>) -> Vec<PartitionId> {
-        let probe = async |partition: PartitionId| {
-            let found = shared::call(
-                self,
-                &self.outages.probes,
-                &partition,
-                Box::pin(self.find_leader(partition)),
-            );
-            found.await.then_some(partition)
-        };
+        let probe =
+            async |partition: PartitionId| self.has_leader(partition).await.then_some(partition);
         let is_valid = |partition: &PartitionId| {
             self.view().is_some_and(|view| (partition.get() as usize) < view.state.replicas.len())
         };
         let partitions = partitions.into_iter().take(LEADER_SEARCHES_MAX).filter(is_valid);
         join_all(partitions.map(probe)).await.into_iter().flatten().collect()
+    }
+
+    /// Like [`Router::find_leader`], but concurrent callers share a probe.
+    async fn has_leader(&self, partition: PartitionId) -> bool {
+        let probe = Box::pin(self.find_leader(partition));
+        shared::call(self, &self.outages.probes, &partition, probe).await
     }
 
     /// Whether any replica confirms that it leads the partition.
@@ -208,18 +186,13 @@ impl Router {
         let mut nodes: Vec<NodeId> = view.state.members(group).iter().map(|it| it.node).collect();
         let leader = self.known_leader(group).filter(|leader| !nodes.contains(leader));
         nodes.extend(leader);
-        let mut responses = FuturesUnordered::new();
+        let responses = FuturesUnordered::new();
         for node in nodes {
             let is_up = view.node(node).is_none_or(|record| record.health == Health::Up);
             let timeout = if is_up { PROBE_TIMEOUT } else { PROBE_TIMEOUT_DOWN };
             responses.push(self.leads(node, partition, timeout));
         }
-        while let Some(leads) = responses.next().await {
-            if leads {
-                return true;
-            }
-        }
-        false
+        responses.any(ready).await
     }
 
     pub(super) async fn leads(

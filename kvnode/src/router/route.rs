@@ -230,13 +230,17 @@ impl Network for Router {
         self.first_unavailable(&[partition]).is_some()
     }
 
-    fn admit_in_outage(
+    async fn admit_in_outage(
         &self,
         partition: PartitionId,
         bytes: usize,
         deadline: Instant,
-    ) -> impl Future<Output = Result<Option<Permit>, RequestError>> + Send {
-        Router::admit_in_outage(self, partition, bytes, deadline)
+    ) -> Result<Option<Permit>, RequestError> {
+        let permit = self.outages.try_wait(&self.ticket, bytes);
+        if permit.is_none() {
+            self.require_leader(partition, deadline).await?;
+        }
+        Ok(permit)
     }
 
     fn note_served(&self, node: NodeId, is_misrouted: bool) {

@@ -131,34 +131,7 @@ impl RequestError {
     /// Returns whether the request may have taken effect.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
-        match self {
-            Self::OutcomeUnknown => Outcome::Unknown,
-            Self::NotInitialised
-            | Self::NotLeader { .. }
-            | Self::NoLeader { .. }
-            | Self::NoClusterLeader
-            | Self::Overloaded(_)
-            | Self::Throttled(_)
-            | Self::KeyLength { .. }
-            | Self::ValueTooLarge { .. }
-            | Self::BatchTooLarge
-            | Self::ReadTooLarge
-            | Self::TimedOut
-            | Self::Contended
-            | Self::Locked { .. }
-            | Self::NoCut { .. }
-            | Self::CutFailed { .. }
-            | Self::RateLimited(_)
-            | Self::QuotaExceeded(_)
-            | Self::ContentTypeTooLong { .. }
-            | Self::Disputed { .. }
-            | Self::Closed(_)
-            | Self::Stamp(_)
-            | Self::DiskFull
-            | Self::ReadOnly { .. }
-            | Self::Storage { .. }
-            | Self::ShuttingDown => Outcome::NotApplied,
-        }
+        if self.kind() == StepError::Unknown { Outcome::Unknown } else { Outcome::NotApplied }
     }
 }
 

@@ -126,7 +126,7 @@ impl LocalStore {
                 Err(rejection) => waiting.respond(Err(rejection)),
                 Ok(()) if waiting.is_contended() => waiting.respond(Ok(Verdict::Contended)),
                 Ok(()) => {
-                    if store.transactions.requeue(&tag, waiting) {
+                    if store.transactions.push(&tag, waiting) {
                         store.drive(partition, tag).await;
                     }
                 }

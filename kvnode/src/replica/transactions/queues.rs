@@ -88,6 +88,26 @@ pub(super) struct QueuedTransaction {
 }
 
 impl QueuedTransaction {
+    pub fn new(
+        transaction: Transaction,
+        ticket: ReadTicket,
+        deadline: Instant,
+        reply: VerdictSender,
+        memory: MemoryPermits,
+    ) -> Self {
+        Self {
+            transaction,
+            ticket,
+            deadline,
+            arrival: stall::of_request(),
+            cutoff: cutoff(deadline),
+            is_large: false,
+            conflicts: Vec::new(),
+            reply,
+            _memory: memory,
+        }
+    }
+
     /// Whether the request has neither timed out nor been canceled.
     pub fn is_awaited(&self) -> bool {
         !self.reply.is_closed() && Instant::now() < self.deadline
@@ -161,31 +181,7 @@ impl TransactionQueues {
     }
 
     /// Queues a transaction. Returns `true` if the caller must start the tag's task.
-    pub(super) fn push(
-        &self,
-        tag: &Bytes,
-        (transaction, ticket): (Transaction, ReadTicket),
-        deadline: Instant,
-        reply: VerdictSender,
-        memory: MemoryPermits,
-    ) -> bool {
-        let cutoff = cutoff(deadline);
-        let waiting = QueuedTransaction {
-            transaction,
-            ticket,
-            deadline,
-            arrival: stall::of_request(),
-            cutoff,
-            is_large: false,
-            conflicts: Vec::new(),
-            reply,
-            _memory: memory,
-        };
-        self.requeue(tag, waiting)
-    }
-
-    /// Like [`TransactionQueues::push`], for a transaction that has left its queue.
-    pub(super) fn requeue(&self, tag: &Bytes, waiting: QueuedTransaction) -> bool {
+    pub(super) fn push(&self, tag: &Bytes, waiting: QueuedTransaction) -> bool {
         let mut queues = self.lock();
         let before = queues.len();
         queues.entry(tag.clone()).or_default().waiting.push_back(waiting);
