@@ -90,10 +90,11 @@ impl PeerService for PeerHandler {
             | PeerRequest::TransferLeadership { .. }
             | PeerRequest::RecoverGroup0 { .. }
             | PeerRequest::ReplaceData { .. }
-            | PeerRequest::DiscardUnreadable(_) => self
-                .respond_async(responder, async move |store| {
+            | PeerRequest::DiscardUnreadable(_) => {
+                self.respond_async(responder, async move |store| {
                     store.execute(from, request, deadline).await
-                }),
+                });
+            }
             PeerRequest::ResumeWrites { reader, partitions } => {
                 self.router.store().resume_writes(reader, &partitions);
                 responder.respond(PeerResponse::Done);

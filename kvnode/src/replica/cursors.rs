@@ -18,7 +18,7 @@ use kvcore::listing::{KeyRange, ScanResult};
 use kvcore::partition::ClockOffset;
 use kvcore::transaction::serve::Holders;
 use kvcore::{Generation, LogIndex};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use placement::PartitionId;
 use storage::{Page, PageRequest, ReadPoint, StorageError};
 
@@ -125,7 +125,7 @@ impl Cursors {
                 && scan_order(range.reverse, cursor.start.as_ref(), range.start()).is_le()
                 && cursor.lanes.iter().map(|lane| lane.partition).eq(partitions())
         };
-        let mut cached = self.lock();
+        let mut cached = self.0.lock();
         let fitting = cached.iter().enumerate().filter(|(_, it)| fits(&it.cursor));
         let starts = fitting.map(|(index, it)| (index, it.cursor.start.as_ref()));
         let closest = starts.max_by(|one, other| scan_order(range.reverse, one.1, other.1));
@@ -154,7 +154,7 @@ impl Cursors {
         if cursor.lanes.len() <= 1 || bytes > pool.limit() / 2 {
             return;
         }
-        let mut cached = self.lock();
+        let mut cached = self.0.lock();
         cached.truncate(CURSORS_MAX - 1);
         cached.push_front(CachedCursor {
             cursor,
@@ -168,11 +168,7 @@ impl Cursors {
 
     /// Drops the cursors of abandoned scans.
     pub fn remove_expired(&self) {
-        self.lock().retain(|it| it.since.elapsed() < CURSOR_TTL);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<CachedCursor>> {
-        self.0.lock()
+        self.0.lock().retain(|it| it.since.elapsed() < CURSOR_TTL);
     }
 }
 

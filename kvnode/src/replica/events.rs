@@ -16,7 +16,7 @@ use kvcore::watch::events::{
 use kvcore::{Generation, GroupId, LogIndex, Rejection, Reply, Time, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
-use tokio::sync::{Semaphore, broadcast};
+use tokio::sync::broadcast;
 use tokio::time::timeout_at;
 
 use super::hung_reads::unless;
@@ -42,18 +42,8 @@ const EVENT_BYTES: usize = 64;
 const SKIPPED_EVENT_BYTES: usize = 4;
 /// Maximum concurrent page reads, for this node and its peers. Together they use an eighth of the
 /// watch pool.
-const PAGES_MAX: usize = 4;
+pub(super) const PAGES_MAX: usize = 4;
 const PAGE_BYTES_MAX: usize = 1 << 20;
-
-/// Limits concurrent page reads.
-#[derive(Clone, Debug)]
-pub(crate) struct EventReads(Arc<Semaphore>);
-
-impl Default for EventReads {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(PAGES_MAX)))
-    }
-}
 
 /// A replica that has applied entries beyond a cursor.
 struct Candidate {

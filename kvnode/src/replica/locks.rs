@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::Rejection;
-use kvcore::partition::Command;
 use kvcore::partition::transaction::{Intent, Lock};
 use kvcore::read_gate::ReadGate;
 use kvcore::transaction::serve::{self, Holders, Replica};
@@ -17,19 +16,6 @@ use crate::core_handle::recoveries::RECOVERIES_MAX;
 use crate::rpc::transactions::TransactionStatus;
 
 impl LocalStore {
-    /// Rejects a command that would meet an overdue lock.
-    pub(super) fn reject_if_stuck(
-        &self,
-        partition: PartitionId,
-        gate: &ReadGate,
-        command: &Command,
-    ) -> Result<(), Rejection> {
-        // The core handles a row that is not in memory, or unreadable.
-        serve::reject_if_stuck(self, partition, gate, command, |it| {
-            self.cached_lock(partition, gate, it)
-        })
-    }
-
     /// Returns the lock on a key, if it can be read from memory.
     pub(super) fn cached_lock(
         &self,

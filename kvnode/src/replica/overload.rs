@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvcore::partition::transaction::TransactionCommand;
 use kvcore::partition::{Command, Limits};
+use kvcore::transaction::serve;
 use kvcore::{Generation, Overload, Rejection};
 use placement::PartitionId;
 
@@ -141,7 +142,11 @@ impl LocalStore {
             return Err(Rejection::NotLeader { leader: group.leader, epoch: self.view.epoch() });
         }
         let led = group.filter(|group| group.is_leader).and_then(|group| group.replica.as_ref());
-        led.map_or(Ok(()), |replica| self.reject_if_stuck(partition, &replica.gate, command))?;
+        if let Some(replica) = led {
+            // The core handles a row that is not in memory, or unreadable.
+            let cached_lock = |key: &Bytes| self.cached_lock(partition, &replica.gate, key);
+            serve::reject_if_stuck(self, partition, &replica.gate, command, cached_lock)?;
+        }
 
         let budget = self.core.budget();
         let now = Instant::now();

@@ -19,7 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout_at;
 
 use super::counters::ServedCounters;
-use super::events::EventReads;
+use super::events::PAGES_MAX;
 use super::lock_queues::LockQueues;
 use super::scan::Scans;
 use super::scripts::Scripts;
@@ -64,8 +64,8 @@ pub(crate) struct LocalStore {
     /// Fault injection for tests.
     pub faults: Faults,
     pub scans: Scans,
-    pub disk_reads: DiskReads,
-    pub event_reads: EventReads,
+    pub disk_reads: Slots<DISK_READS_MAX>,
+    pub event_reads: Slots<PAGES_MAX>,
     pub usage_lock: UsageLock,
     pub hold_budget: Arc<parking_lot::Mutex<HoldBudget>>,
     pub lock_queues: LockQueues,
@@ -79,13 +79,13 @@ pub(crate) struct LocalStore {
     pub closing: Arc<AtomicBool>,
 }
 
-/// Limits concurrent disk reads.
+/// A semaphore with `COUNT` permits.
 #[derive(Clone, Debug)]
-pub(crate) struct DiskReads(Arc<Semaphore>);
+pub(crate) struct Slots<const COUNT: usize>(pub Arc<Semaphore>);
 
-impl Default for DiskReads {
+impl<const COUNT: usize> Default for Slots<COUNT> {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(DISK_READS_MAX)))
+        Self(Arc::new(Semaphore::new(COUNT)))
     }
 }
 
@@ -245,7 +245,7 @@ impl LocalStore {
         }
     }
 
-    pub(crate) async fn read_disk(
+    async fn read_disk(
         &self,
         partition: PartitionId,
         generation: Generation,

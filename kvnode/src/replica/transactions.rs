@@ -160,7 +160,8 @@ impl LocalStore {
 
         let reply_bytes: usize = ran.iter().map(|(_, ran)| ran.verdict.size()).sum();
         let batch_bytes: usize = batch.iter().map(Write::size).sum();
-        let _memory = self.transactions.charge(reply_bytes + batch_bytes);
+        // The round holds this memory until it is committed.
+        let _memory = self.transactions.pool().charge(reply_bytes + batch_bytes);
         drop((permit, allowance, script_permit));
 
         let keys: Arc<[Bytes]> = batch.iter().map(|write| write.key.clone()).collect();

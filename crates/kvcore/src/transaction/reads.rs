@@ -41,6 +41,12 @@ pub fn is_uncommitted(id: TransactionId, verdict: Option<&Verdict>, floor_ms: u6
     verdict.map_or(id.timestamp_ms > floor_ms, |verdict| *verdict == Verdict::Aborted)
 }
 
+/// Returns the encoded record of a key whose value was not fetched.
+#[must_use]
+pub fn without_value(RecordHead { version, expires_at_ms }: RecordHead) -> Bytes {
+    Record { version, expires_at_ms, content_type: None, value: Bytes::new() }.encode()
+}
+
 /// A request to read keys of one partition from one snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SnapshotRequest {

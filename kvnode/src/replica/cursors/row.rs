@@ -1,7 +1,8 @@
 //! A row that a cursor has read ahead. A large record is read only once it is on the page.
 
 use bytes::Bytes;
-use kvcore::partition::{Record, RecordHead};
+use kvcore::partition::RecordHead;
+use kvcore::transaction::reads::without_value;
 use kvcore::{GroupId, Version};
 use storage::{PageRecord, StorageError};
 
@@ -88,8 +89,4 @@ impl Row {
 fn has_ttls(part: &PartitionInfo, context: &ReadContext<'_>) -> Result<bool, StorageError> {
     let replica = context.point.replica(GroupId::of_partition(part.partition))?;
     Ok(replica.is_none_or(|(_, progress)| progress.state.expiring > 0))
-}
-
-fn without_value(RecordHead { version, expires_at_ms }: RecordHead) -> Bytes {
-    Record { version, expires_at_ms, content_type: None, value: Bytes::new() }.encode()
 }

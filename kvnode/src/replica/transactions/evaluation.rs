@@ -129,7 +129,8 @@ impl LocalStore {
             if let Some(ran) = tokio::task::spawn_blocking(run).await.map_err(|_| Unreadable)? {
                 let (verdict, batch) = ran?;
                 let bytes = verdict.size() + batch.iter().map(Write::size).sum::<usize>();
-                return Ok(Evaluation { verdict, batch, memory: self.transactions.charge(bytes) });
+                let memory = self.transactions.pool().charge(bytes);
+                return Ok(Evaluation { verdict, batch, memory });
             }
         }
         Err(Unreadable)

@@ -13,7 +13,7 @@ use kvcore::read_gate::ReadTicket;
 use kvcore::{Overload, Rejection};
 use kvredis::multi::tag_of;
 use kvredis::transaction::{Transaction, Verdict};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use placement::PartitionId;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
@@ -164,11 +164,6 @@ impl TransactionQueues {
         shares.entry(partition).or_insert_with(new).clone()
     }
 
-    /// Charges the memory that a round holds until it is committed.
-    pub(super) fn charge(&self, bytes: usize) -> Permit {
-        self.0.pool.charge(bytes)
-    }
-
     /// Returns the allowance of a round. A large round waits for a permit, and is then subject only
     /// to the per-transaction limits.
     pub(super) async fn allowance(&self, is_large: bool) -> Allowance<'_> {
@@ -182,7 +177,7 @@ impl TransactionQueues {
 
     /// Queues a transaction. Returns `true` if the caller must start the tag's task.
     pub(super) fn push(&self, tag: &Bytes, waiting: QueuedTransaction) -> bool {
-        let mut queues = self.lock();
+        let mut queues = self.0.by_tag.lock();
         let before = queues.len();
         queues.entry(tag.clone()).or_default().waiting.push_back(waiting);
         self.0.count.store(queues.len(), Ordering::Relaxed);
@@ -195,7 +190,7 @@ impl TransactionQueues {
         if self.0.count.load(Ordering::Relaxed) > 0
             && !matches!(&command, Command::Transaction(step) if step.spans_partitions() || step.replaces().is_some())
             && let Some(tag) = command.key().map(tag_of)
-            && let Some(queue) = self.lock().get_mut(&tag)
+            && let Some(queue) = self.0.by_tag.lock().get_mut(&tag)
         {
             queue.held.push((command, reply));
             return None;
@@ -204,7 +199,8 @@ impl TransactionQueues {
     }
 
     pub(super) fn take_held(&self, tag: &Bytes) -> Held {
-        self.lock().get_mut(tag).map(|queue| mem::take(&mut queue.held)).unwrap_or_default()
+        let mut queues = self.0.by_tag.lock();
+        queues.get_mut(tag).map(|queue| mem::take(&mut queue.held)).unwrap_or_default()
     }
 
     /// Returns the transactions for the next round, starting with those in `retries`.
@@ -217,7 +213,7 @@ impl TransactionQueues {
         tag: &Bytes,
         mut retries: VecDeque<QueuedTransaction>,
     ) -> Result<VecDeque<QueuedTransaction>, Held> {
-        let mut queues = self.lock();
+        let mut queues = self.0.by_tag.lock();
         retries.extend(queues.get_mut(tag).into_iter().flat_map(|queue| queue.waiting.drain(..)));
         retries.retain(QueuedTransaction::is_awaited);
         if !retries.is_empty() {
@@ -231,10 +227,6 @@ impl TransactionQueues {
     /// Waits until a round may take a thread.
     pub(super) async fn thread(&self) -> SemaphorePermit<'_> {
         self.0.threads.acquire().await.expect("the semaphore is never closed")
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Bytes, Queue>> {
-        self.0.by_tag.lock()
     }
 }
 

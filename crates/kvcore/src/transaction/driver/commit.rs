@@ -332,10 +332,9 @@ impl<C: Cluster> Run<'_, C> {
         let (deadline, may_wait) = match &command {
             // A call that times out would mark a healthy partition as failing. The coordinator
             // abandons this prepare at the request's deadline instead.
-            Command::Transaction(TransactionCommand::Prepare(it)) if it.priority.is_some() => {
+            Command::Transaction(TransactionCommand::Prepare(_)) => {
                 (began + self.step_timeout.max(cluster.scaled(ATTEMPT_TIMEOUT)), true)
             }
-            Command::Transaction(TransactionCommand::Prepare(it)) => (step_deadline, it.may_wait()),
             Command::Transaction(TransactionCommand::Commit(_)) => {
                 let may_time_out = self.coordinator.survives_lost_commit();
                 (if may_time_out { step_deadline } else { self.deadline }, true)

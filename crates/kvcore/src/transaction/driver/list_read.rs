@@ -14,12 +14,11 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use placement::PartitionId;
 
-use super::passes::without_value;
 use super::{Allowance, Cluster, ResponseBuffer};
 use crate::partition::Limits;
 use crate::partition::transaction::Holder;
 use crate::transaction::reads::{
-    KeyRequest, LockPolicy, SnapshotRead, SnapshotRequest, SnapshotResponse,
+    KeyRequest, LockPolicy, SnapshotRead, SnapshotRequest, SnapshotResponse, without_value,
 };
 use crate::transaction::runtime::timeout_at;
 

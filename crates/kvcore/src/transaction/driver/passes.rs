@@ -12,16 +12,16 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::future::{join, join_all};
 
 use super::read_budget::ReadBudget;
 use super::{Allowance, BACKOFF_MAX, BACKOFF_MIN, CallError, Cluster, admission_deadline, commit};
 use crate::group::LOCK_WAIT_MAX;
 use crate::partition::transaction::Holder;
-use crate::partition::{Action, Record, RecordHead, Write, WriteResult};
+use crate::partition::{Action, Write, WriteResult};
 use crate::transaction::reads::{
     LockPolicy, ReadOnlyTransaction, ReaderId, SnapshotRead, SnapshotRequest, SnapshotResponse,
+    without_value,
 };
 use crate::transaction::runtime::{Observation, cutoff, millis, timeout_at};
 use crate::transaction::serve::lock_deadline;
@@ -370,11 +370,6 @@ impl<C: Cluster> Drop for Reader<'_, C> {
     fn drop(&mut self) {
         self.resume_writes();
     }
-}
-
-/// Returns the encoded record of a key whose value was not fetched.
-pub(super) fn without_value(RecordHead { version, expires_at_ms }: RecordHead) -> Bytes {
-    Record { version, expires_at_ms, content_type: None, value: Bytes::new() }.encode()
 }
 
 fn holders(reads: &[SnapshotRead]) -> impl Iterator<Item = Holder> {
