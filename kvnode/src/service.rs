@@ -49,6 +49,9 @@ use crate::rpc::transactions::CutRetention;
 use crate::view::ViewHandle;
 use crate::watch::{Position, Subscription, WatchError, WatchHandle};
 
+/// A request in progress.
+pub type Pending<'a, T> = BoxFuture<'a, Result<T, RequestError>>;
+
 /// An error of a leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TransferError {
@@ -117,19 +120,14 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         request: WriteRequest,
         options: RequestOptions,
         ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>>;
+    ) -> Pending<'_, Served<WriteOutcome>>;
 
     /// Returns whether this node leads the key, and could not complete a write within `timeout`. The caller must then
     /// reject the write. [`KeyService::write`] makes the same check.
     fn sheds(&self, key: &[u8], timeout: Duration) -> bool;
 
     /// Reads a list of keys, and counts them against the rate limits. Waits at most until the deadline.
-    fn read(
-        &self,
-        read: Read,
-        options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Items, RequestError>>;
+    fn read(&self, read: Read, options: RequestOptions, ticket: &Ticket) -> Pending<'_, Items>;
 
     /// Returns why the cluster rejects clients, if it does.
     fn closure(&self) -> BoxFuture<'_, Option<Closure>>;
@@ -157,14 +155,10 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         skipped: BTreeSet<PartitionId>,
         deadline: Instant,
         ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<KeyPage, RequestError>>;
+    ) -> Pending<'_, KeyPage>;
 
     /// Waits until the caller should try to take a lock.
-    fn wait_for_lock(
-        &self,
-        wait: LockWait,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Turn, RequestError>>;
+    fn wait_for_lock(&self, wait: LockWait, deadline: Instant) -> Pending<'_, Turn>;
 
     /// Starts a watch, either now or at the position from a resume token.
     fn watch(
@@ -187,7 +181,7 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
         site: Site,
         options: RequestOptions,
         ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
+    ) -> Pending<'_, Verdict>;
 
     /// Returns whether this node leads a partition.
     fn leads(&self, partition: PartitionId) -> bool;
@@ -261,11 +255,7 @@ pub trait AdminService: KeyService {
     fn supported_levels(&self, deadline: Instant) -> BoxFuture<'_, BTreeMap<NodeId, Level>>;
 
     /// Executes a command in group 0.
-    fn cluster(
-        &self,
-        command: ClusterCommand,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<ClusterOutcome, RequestError>>;
+    fn cluster(&self, command: ClusterCommand, deadline: Instant) -> Pending<'_, ClusterOutcome>;
 
     /// Returns the nodes that respond at the seed addresses.
     fn nodes_at_seeds(&self) -> BoxFuture<'_, BTreeSet<NodeId>>;
@@ -286,7 +276,7 @@ pub trait AdminService: KeyService {
         node: NodeId,
         lost: BTreeSet<NodeId>,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RequestError>>;
+    ) -> Pending<'_, ()>;
 
     /// Instructs a node to replace its replicas of these partitions with snapshots from other
     /// nodes. Returns once the replacement has started.
@@ -295,7 +285,7 @@ pub trait AdminService: KeyService {
         node: NodeId,
         partitions: Vec<PartitionId>,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RequestError>>;
+    ) -> Pending<'_, ()>;
 
     /// Instructs a node to discard the rows of a partition that no replica can read. Returns before it
     /// has done so.
@@ -304,7 +294,7 @@ pub trait AdminService: KeyService {
         node: NodeId,
         discard: Discard,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RequestError>>;
+    ) -> Pending<'_, ()>;
 
     /// Starts a compaction on a node, or queries its progress. The error explains why the node sent
     /// no report.
@@ -316,28 +306,20 @@ pub trait AdminService: KeyService {
     ) -> BoxFuture<'_, Result<CompactionReport, String>>;
 
     /// Streams the contents of a partition from the local replica.
-    fn contents(
-        &self,
-        request: ContentsRequest,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Contents, RequestError>>;
+    fn contents(&self, request: ContentsRequest, deadline: Instant) -> Pending<'_, Contents>;
 
     /// Streams the records that have changed in local replicas.
     fn changes(
         &self,
         wanted: WantedChanges,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<tokio::sync::mpsc::Receiver<Bytes>, RequestError>>;
+    ) -> Pending<'_, tokio::sync::mpsc::Receiver<Bytes>>;
 
     /// Makes all partitions stop recording their changes for continuous backups.
-    fn stop_recording(&self, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>>;
+    fn stop_recording(&self, deadline: Instant) -> Pending<'_, ()>;
 
     /// Takes a cut for a backup.
-    fn take_cut(
-        &self,
-        wanted: WantedCut,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<CutOutcome, RequestError>>;
+    fn take_cut(&self, wanted: WantedCut, deadline: Instant) -> Pending<'_, CutOutcome>;
 
     /// Renews or releases a cut on all nodes that respond.
     fn retain_cut(&self, cut: CutId, retention: CutRetention) -> BoxFuture<'_, ()>;
@@ -350,22 +332,14 @@ pub trait AdminService: KeyService {
         records: (Vec<RestoredRecord>, Option<Stamp>),
         deadline: Instant,
         ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<(), RequestError>>;
+    ) -> Pending<'_, ()>;
 
     /// Makes all partitions reject client writes for `millis` milliseconds, or accept them again if
     /// `millis` is 0. Returns the version of each partition at which the change took effect.
-    fn set_read_only(
-        &self,
-        millis: u64,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Vec<Version>, RequestError>>;
+    fn set_read_only(&self, millis: u64, deadline: Instant) -> Pending<'_, Vec<Version>>;
 
     /// Closes all partitions to clients, or reopens them with `None`. Needs feature level 19.
-    fn set_closure(
-        &self,
-        closure: Option<Closure>,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RequestError>>;
+    fn set_closure(&self, closure: Option<Closure>, deadline: Instant) -> Pending<'_, ()>;
 
     /// Transfers the leadership of a partition. Returns once `to` is the leader.
     fn transfer(

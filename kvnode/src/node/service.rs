@@ -44,7 +44,7 @@ use crate::rpc::error::RequestError;
 use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::rpc::messages::PeerRequest;
 use crate::rpc::transactions::CutRetention;
-use crate::service::{AdminService, KeyService, SeedErrors, TransferError};
+use crate::service::{AdminService, KeyService, Pending, SeedErrors, TransferError};
 use crate::view::ViewHandle;
 use crate::watch::{Position, Subscription, WatchError, WatchHandle};
 
@@ -95,7 +95,7 @@ impl KeyService for NodeService {
         request: WriteRequest,
         options: RequestOptions,
         ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
+    ) -> Pending<'_, Served<WriteOutcome>> {
         let router = self.node.router().with_ticket(ticket);
         Box::pin(async move { router.write(request, options).await })
     }
@@ -105,12 +105,7 @@ impl KeyService for NodeService {
         partition.is_some_and(|it| self.node.router().store().sheds(it, timeout, Instant::now()))
     }
 
-    fn read(
-        &self,
-        read: Read,
-        options: RequestOptions,
-        ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<Items, RequestError>> {
+    fn read(&self, read: Read, options: RequestOptions, ticket: &Ticket) -> Pending<'_, Items> {
         let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
             let accesses = || read.keys.iter().map(|key| (&key[..], Access::Read));
@@ -146,7 +141,7 @@ impl KeyService for NodeService {
         skipped: BTreeSet<PartitionId>,
         deadline: Instant,
         ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<KeyPage, RequestError>> {
+    ) -> Pending<'_, KeyPage> {
         let router = self.node.router().with_ticket(ticket);
         Box::pin(async move {
             // No limit may stop a restore or a mirror from checking that its destination is empty.
@@ -167,11 +162,7 @@ impl KeyService for NodeService {
         })
     }
 
-    fn wait_for_lock(
-        &self,
-        wait: LockWait,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Turn, RequestError>> {
+    fn wait_for_lock(&self, wait: LockWait, deadline: Instant) -> Pending<'_, Turn> {
         Box::pin(async move {
             self.node.limiter().admit([(&wait.key[..], Access::Read)].into_iter())?;
             self.node.router.wait_for_lock(wait, deadline).await
@@ -261,11 +252,7 @@ impl AdminService for NodeService {
         Box::pin(async move { self.node.supported_levels(deadline).await })
     }
 
-    fn cluster(
-        &self,
-        command: ClusterCommand,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<ClusterOutcome, RequestError>> {
+    fn cluster(&self, command: ClusterCommand, deadline: Instant) -> Pending<'_, ClusterOutcome> {
         Box::pin(async move { self.node.router().cluster(command, deadline).await })
     }
 
@@ -286,7 +273,7 @@ impl AdminService for NodeService {
         node: NodeId,
         lost_nodes: BTreeSet<NodeId>,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RequestError>> {
+    ) -> Pending<'_, ()> {
         Box::pin(async move { self.node.recover_group0(node, lost_nodes, deadline).await })
     }
 
@@ -295,7 +282,7 @@ impl AdminService for NodeService {
         node: NodeId,
         partitions: Vec<PartitionId>,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RequestError>> {
+    ) -> Pending<'_, ()> {
         Box::pin(self.node.start_repair(node, PeerRequest::ReplaceData { partitions }, deadline))
     }
 
@@ -304,7 +291,7 @@ impl AdminService for NodeService {
         node: NodeId,
         discard: Discard,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RequestError>> {
+    ) -> Pending<'_, ()> {
         Box::pin(self.node.start_repair(node, PeerRequest::DiscardUnreadable(discard), deadline))
     }
 
@@ -317,11 +304,7 @@ impl AdminService for NodeService {
         Box::pin(self.node.compaction(node, call, deadline))
     }
 
-    fn contents(
-        &self,
-        wanted: ContentsRequest,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Contents, RequestError>> {
+    fn contents(&self, wanted: ContentsRequest, deadline: Instant) -> Pending<'_, Contents> {
         Box::pin(async move {
             let is_unaware_of_cuts = wanted.cut == CutChoice::Unspecified && !wanted.is_digest_only;
             let contents = self.node.router().contents(wanted, deadline).await?;
@@ -339,15 +322,11 @@ impl AdminService for NodeService {
         &self,
         wanted: WantedChanges,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<tokio::sync::mpsc::Receiver<Bytes>, RequestError>> {
+    ) -> Pending<'_, tokio::sync::mpsc::Receiver<Bytes>> {
         Box::pin(self.node.router.changes(wanted, deadline))
     }
 
-    fn take_cut(
-        &self,
-        wanted: WantedCut,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<CutOutcome, RequestError>> {
+    fn take_cut(&self, wanted: WantedCut, deadline: Instant) -> Pending<'_, CutOutcome> {
         Box::pin(self.node.router.take_cut(wanted, deadline))
     }
 
@@ -361,28 +340,20 @@ impl AdminService for NodeService {
         (records, stamp): (Vec<RestoredRecord>, Option<Stamp>),
         deadline: Instant,
         ticket: &Ticket,
-    ) -> BoxFuture<'_, Result<(), RequestError>> {
+    ) -> Pending<'_, ()> {
         let router = self.node.router().with_ticket(ticket);
         Box::pin(async move { router.restore(above, records, stamp, deadline).await })
     }
 
-    fn stop_recording(&self, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
+    fn stop_recording(&self, deadline: Instant) -> Pending<'_, ()> {
         Box::pin(async move { self.node.router().stop_recording(deadline).await })
     }
 
-    fn set_read_only(
-        &self,
-        millis: u64,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Vec<Version>, RequestError>> {
+    fn set_read_only(&self, millis: u64, deadline: Instant) -> Pending<'_, Vec<Version>> {
         Box::pin(async move { self.node.router().set_read_only(millis, deadline).await })
     }
 
-    fn set_closure(
-        &self,
-        closure: Option<Closure>,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RequestError>> {
+    fn set_closure(&self, closure: Option<Closure>, deadline: Instant) -> Pending<'_, ()> {
         Box::pin(self.node.router.set_closure(closure, deadline))
     }
 
