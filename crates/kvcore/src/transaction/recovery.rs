@@ -1,12 +1,10 @@
 //! Recovers the locks and removes the decisions that coordinators have left behind.
 //!
-//! To recover an intent, send [`abort`] to its home, and then the result of [`resolve`] to its
+//! To recover an intent, send [`abort`] to its home, and then [`Verdict::resolve`] to its
 //! partition. That is safe at any time. To remove a decision, resolve each of
 //! [`Verdict::participants`] first. The times here affect only progress.
 
 use std::time::Duration;
-
-use placement::PartitionId;
 
 use crate::partition::transaction::{
     Decision, Lock, TransactionCommand, TransactionId, TransactionOutcome, Verdict,
@@ -41,12 +39,6 @@ pub fn verdict_of(outcome: WriteOutcome) -> Option<Verdict> {
         WriteOutcome::Transaction(TransactionOutcome::BelowFloor { .. }) => Some(Verdict::Aborted),
         _ => None,
     }
-}
-
-/// Returns the command that releases a lock in `partition`, given the home's outcome of [`abort`].
-#[must_use]
-pub fn resolve(lock: &Lock, partition: PartitionId, outcome: WriteOutcome) -> Option<Command> {
-    Some(verdict_of(outcome)?.resolve(lock.holder, partition))
 }
 
 /// Returns whether the outcome of a resolve shows that the intent is gone.

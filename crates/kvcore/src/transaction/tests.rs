@@ -142,7 +142,8 @@ impl Cluster {
             for (_, row) in rows.system.iter().filter(|(key, _)| key.starts_with(&Intent::PREFIX)) {
                 let Intent { lock, .. } = codec::decode(row).unwrap();
                 let outcome = self.apply(lock.home, recovery::abort(&lock));
-                let resolve = recovery::resolve(&lock, partition, outcome).unwrap();
+                let verdict = recovery::verdict_of(outcome).unwrap();
+                let resolve = verdict.resolve(lock.holder, partition);
                 assert!(recovery::is_resolved(&self.apply(partition, resolve)));
             }
         }

@@ -241,7 +241,8 @@ impl TransactionModel {
                 self.drive_cut(state, |cut| cut.on_response(message.partition, reply));
             }
             (sender @ Sender::Recovery(partition, lock), Ok(outcome)) => {
-                let resolve = recovery::resolve(&lock, partition, WriteOutcome::clone(&outcome));
+                let verdict = recovery::verdict_of(WriteOutcome::clone(&outcome));
+                let resolve = verdict.map(|it| it.resolve(lock.holder, partition));
                 resolve.into_iter().for_each(|it| state.send(sender.message(partition, it)));
             }
             (Sender::Wound(partition, Lock { holder, priority, .. }), Ok(outcome)) => {
