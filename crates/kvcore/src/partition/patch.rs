@@ -72,8 +72,8 @@ struct Diff {
 
 impl Diff {
     fn compare(&mut self, before: &[u8], after: &[u8]) {
-        let prefix = equal_count(before.iter(), after.iter());
-        let suffix = equal_count(before[prefix..].iter().rev(), after[prefix..].iter().rev());
+        let prefix = common_prefix(before, after);
+        let suffix = common_suffix(&before[prefix..], &after[prefix..]);
         let removed = &before[prefix..before.len() - suffix];
         let inserted = &after[prefix..after.len() - suffix];
 
@@ -114,10 +114,20 @@ impl Diff {
     }
 }
 
-fn equal_count<'a>(
-    one: impl Iterator<Item = &'a u8>,
-    other: impl Iterator<Item = &'a u8>,
-) -> usize {
+/// Compares whole blocks first, because a loop over bytes is not vectorized.
+fn common_prefix(one: &[u8], other: &[u8]) -> usize {
+    let blocks = [one, other].map(|bytes| bytes.as_chunks::<BLOCK_BYTES>().0);
+    let skipped = BLOCK_BYTES * equal_count(blocks.map(|blocks| blocks.iter()));
+    skipped + equal_count([one, other].map(|bytes| bytes[skipped..].iter()))
+}
+
+fn common_suffix(one: &[u8], other: &[u8]) -> usize {
+    let blocks = [one, other].map(|bytes| bytes.as_rchunks::<BLOCK_BYTES>().1);
+    let skipped = BLOCK_BYTES * equal_count(blocks.map(|blocks| blocks.iter().rev()));
+    skipped + equal_count([one, other].map(|bytes| bytes[..bytes.len() - skipped].iter().rev()))
+}
+
+fn equal_count<T: PartialEq>([one, other]: [impl Iterator<Item = T>; 2]) -> usize {
     one.zip(other).take_while(|(one, other)| one == other).count()
 }
 
@@ -133,6 +143,20 @@ mod tests {
         let golden =
             [1, 1, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'X'];
         assert_eq!(codec::encode(&Patch::between(b"abcdef", b"abcXf")), golden);
+    }
+
+    #[test]
+    fn the_common_ends_are_exact_at_every_position_in_a_block() {
+        let zeros = [0; 3 * BLOCK_BYTES + 5];
+        for at in 0..zeros.len() {
+            let mut changed = zeros;
+            changed[at] = 1;
+
+            assert_eq!(common_prefix(&zeros, &changed), at);
+            assert_eq!(common_suffix(&zeros, &changed), zeros.len() - at - 1);
+            assert_eq!(common_prefix(&zeros[..at], &zeros), at);
+            assert_eq!(common_suffix(&zeros, &zeros[..at]), at);
+        }
     }
 
     #[test]
