@@ -3,9 +3,10 @@
 mod json;
 
 use std::borrow::Cow;
-use std::collections::HashSet;
 
 use bytes::Bytes;
+use foldhash::HashSet;
+use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 use kvcore::partition::Record;
 use rand::RngExt;
@@ -32,8 +33,9 @@ pub fn type_of(record: &Record) -> &'static str {
 
 /// Encodes fields as the stored value of a hash. Returns `None` if there are no fields.
 pub fn encode(fields: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Bytes> {
-    let fields: IndexMap<_, _> = fields.into_iter().collect();
-    (!fields.is_empty()).then(|| json::encode(fields.iter(), 0))
+    let mut hash = Hash::default();
+    fields.into_iter().for_each(|(field, value)| hash.insert(field, value));
+    (!hash.is_empty()).then(|| hash.encode())
 }
 
 /// A command that reads a hash.
@@ -93,7 +95,7 @@ impl HashRead {
             Self::Get(field) | Self::Exists(field) | Self::ValueLength(field) => vec![&field[..]],
             Self::GetMany(fields) => fields.iter().map(|field| &field[..]).collect(),
             Self::Length => {
-                let mut fields = HashSet::new();
+                let mut fields = HashSet::default();
                 decode(record, |field, _| _ = fields.insert(field))?;
                 return Ok(Reply::count(fields.len()));
             }
@@ -107,7 +109,10 @@ impl HashRead {
             }
         };
         wanted.sort_unstable();
-        Ok(Hash::select(record, |field| wanted.binary_search(&field).is_ok())?.read(self))
+
+        let mut hash = Hash::default();
+        hash.load(record, |field| wanted.binary_search(&field).is_ok())?;
+        Ok(hash.read(self))
     }
 }
 
@@ -115,7 +120,7 @@ impl HashRead {
 /// fields.
 #[derive(Debug, Default)]
 pub(crate) struct Hash {
-    fields: IndexMap<Bytes, Entry>,
+    fields: IndexMap<Bytes, Entry, RandomState>,
     /// The sum of [`Entry::bytes`].
     entry_bytes: usize,
     inserted: u64,
@@ -137,21 +142,39 @@ impl Hash {
     /// The approximate memory of a parsed field beyond its text: its entry, its index slot and two
     /// allocations.
     const FIELD_OVERHEAD_BYTES: usize = 128;
+    /// The most fields that are reserved for a value before it has been validated.
+    const RESERVED_FIELDS_MAX: usize = 1 << 15;
 
     /// Parses the hash in a record. A missing key is an empty hash.
     pub fn of(record: Option<&Record>) -> Result<Self, Reply> {
-        Self::select(record, |_| true)
+        let stored = record.filter(|record| is_hash(record));
+        let count = stored.map_or(0, |record| json::estimate_pairs(&record.value));
+
+        let mut hash = Self::default();
+        // With room for new fields, because growing moves all entries.
+        hash.fields.reserve(Self::RESERVED_FIELDS_MAX.min(count + count / 8));
+
+        hash.load(record, |_| true)?;
+        hash.release_spare_capacity();
+        Ok(hash)
     }
 
-    fn select(record: Option<&Record>, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Self, Reply> {
-        let mut hash = Self::default();
+    fn load(
+        &mut self,
+        record: Option<&Record>,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Result<(), Reply> {
         decode(record, |field, value| {
-            // Copy the field, so that a short reply does not keep the whole record in memory.
-            if is_wanted(&field) {
-                hash.insert(field.into_owned().into(), value.into_owned().into());
+            if !is_wanted(&field) {
+                return;
             }
-        })?;
-        Ok(hash)
+            let bytes = match (&field, &value) {
+                (Cow::Borrowed(_), Cow::Borrowed(_)) => json::plain_pair_bytes(&field, &value),
+                _ => json::pair_bytes(&field, &value),
+            };
+            // Copy the field, so that a short reply does not keep the whole record in memory.
+            self.insert_measured(field.into_owned().into(), value.into_owned().into(), bytes);
+        })
     }
 
     /// Whether the hash has no fields, in which case its key does not exist.
@@ -171,8 +194,9 @@ impl Hash {
 
     /// Returns the stored form.
     pub fn encode(&mut self) -> Bytes {
-        let capacity = self.stored_bytes();
-        json::encode(self.in_order(), capacity)
+        self.restore_order();
+        let pairs = self.fields.iter().map(|(field, entry)| (field, &entry.value, entry.bytes));
+        json::encode(pairs, self.stored_bytes())
     }
 
     pub fn read(&mut self, read: &HashRead) -> Reply {
@@ -283,16 +307,24 @@ impl Hash {
         for field in &present {
             self.fields.swap_remove(*field);
         }
-        // Release spare capacity, because `overhead_bytes` counts only the remaining fields.
-        if self.fields.len() < self.fields.capacity() / 4 {
-            self.fields.shrink_to_fit();
-        }
+        self.release_spare_capacity();
         (self.entry_bytes, self.is_shuffled) = (self.entry_bytes - deleted, true);
         Ok(present.len())
     }
 
+    /// Keeps `overhead_bytes` close to the truth, since it counts only the existing fields.
+    fn release_spare_capacity(&mut self) {
+        if self.fields.len() < self.fields.capacity() / 4 {
+            self.fields.shrink_to_fit();
+        }
+    }
+
     fn insert(&mut self, field: Bytes, value: Bytes) {
         let bytes = json::pair_bytes(&field, &value);
+        self.insert_measured(field, value, bytes);
+    }
+
+    fn insert_measured(&mut self, field: Bytes, value: Bytes, bytes: usize) {
         self.inserted += 1;
         let new = Entry { value: Bytes::new(), sequence: self.inserted, bytes: 0 };
         let entry = self.fields.entry(field).or_insert(new);
@@ -310,10 +342,14 @@ impl Hash {
 
     /// Returns the fields and their values in insertion order.
     fn in_order(&mut self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+        self.restore_order();
+        self.fields.iter().map(|(field, entry)| (field, &entry.value))
+    }
+
+    fn restore_order(&mut self) {
         if std::mem::take(&mut self.is_shuffled) {
             self.fields.sort_by(|_, one, _, other| one.sequence.cmp(&other.sequence));
         }
-        self.fields.iter().map(|(field, entry)| (field, &entry.value))
     }
 }
 

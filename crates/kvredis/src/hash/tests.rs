@@ -64,6 +64,45 @@ fn an_object_from_http_may_have_spaces_escapes_and_repeated_fields() {
     }
 }
 
+#[test]
+fn capacity_is_reserved_only_for_real_fields() {
+    assert_eq!(json::estimate_pairs(br#"{"a":"\"\"\"\"","b":""}"#), 2);
+
+    let repeated = format!("{{{}}}", [r#""a":"""#; 100].join(","));
+    let hash = Hash::of(Some(&record(repeated))).unwrap();
+    assert!(hash.fields.capacity() < 10, "{}", hash.fields.capacity());
+}
+
+/// Returns the stored form of a value, computed by `serde_json` alone. The value must have no base64.
+fn canonical(value: &[u8]) -> Option<Bytes> {
+    let fields: IndexMap<String, String> = serde_json::from_slice(value).ok()?;
+    Some(serde_json::to_vec(&fields).unwrap().into())
+}
+
+#[test]
+fn a_value_with_any_changed_byte_is_parsed_and_encoded_as_by_serde() {
+    let plain = br#"{"a":"1","":"x,y","b":":","a":""}"#;
+    let insertions = (0..=u8::MAX).map(|byte| vec![byte]).chain([Vec::new()]);
+
+    for inserted in insertions {
+        for (at, removed) in (0..=plain.len()).flat_map(|at| [(at, 0), (at, 1)]) {
+            let rest = plain.get(at + removed..).unwrap_or_default();
+            let value = [&plain[..at], &inserted[..], rest].concat();
+
+            let hash = Hash::of(Some(&record(value.clone()))).ok();
+            assert_eq!(hash.map(|mut it| it.encode()), canonical(&value), "{value:?}");
+        }
+    }
+}
+
+#[test]
+fn base64_after_plain_fields_is_decoded() {
+    let record = record(r#"{"a":"1","b":"2","a":"3","c":"base64:/w==","base64:Yg==":"4"}"#);
+    let mut hash = Hash::of(Some(&record)).unwrap();
+    assert_eq!(hash.encode(), r#"{"a":"3","b":"4","c":"base64:/w=="}"#);
+    assert_eq!(HashRead::Length.execute(Some(&record)), Ok(Reply::count(3)));
+}
+
 fn any_text() -> impl Strategy<Value = Bytes> {
     let texts: [&[u8]; 8] =
         [b"", b"a", b"b", b"\"\\\n\x01", b"\xff", b"base64:", "\u{e9}".as_bytes(), b"0123456789"];
@@ -102,6 +141,9 @@ proptest! {
         let stored = encode(model).map(record);
         if let Some(Record { value, .. }) = &stored {
             prop_assert_eq!((hash.stored_bytes(), hash.encode()), (value.len(), value.clone()));
+
+            let mut parsed = Hash::of(stored.as_ref()).unwrap();
+            prop_assert_eq!((parsed.stored_bytes(), parsed.encode()), (value.len(), value.clone()));
         }
         for read in reads(&field) {
             prop_assert_eq!(read.execute(stored.as_ref()), Ok(hash.read(&read)));
