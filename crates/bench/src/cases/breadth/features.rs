@@ -141,7 +141,7 @@ pub const FEATURES: &[Feature] = &[
 
     keys("batch-get", Op::Get, Batch, NATIVE).across(&[GROUPED_VALUE, PACED]),
     keys("batch-get-large", Op::Get, Batch, CLIENTS).sized(8, 100_000),
-    keys("batch-put", Op::Put, Batch, NATIVE).across(&[PACED]),
+    keys("batch-put", Op::Put, Batch, ALL).across(&[PACED]),
     keys("batch-put-large", Op::Put, Batch, CLIENTS).sized(4, 100_000),
     keys("batch-put-tag", Op::Put, Batch, &[Http]).with(Setting::OneTag).across(&[GROUP]),
     keys("batch-put-limit", Op::Put, Batch, &[Http]).with(RATE_LIMIT).like("batch-put"),
@@ -344,6 +344,15 @@ mod tests {
                 let sides = [points[2 * index + 2], points[2 * index + 3]].map(is_above);
                 assert_eq!(sides, [false, true], "{} {threshold:?} {seed}", feature.name);
             }
+        }
+    }
+
+    #[test]
+    fn operations_on_keys_are_compared_through_the_same_interface() {
+        for feature in FEATURES.iter().filter(|it| matches!(it.work, Work::Keys(..))) {
+            let neighbor = FEATURES.iter().find(|it| Some(it.name) == feature.neighbor);
+            let offered = neighbor.unwrap_or(feature).interfaces;
+            assert!(feature.interfaces.iter().all(|it| offered.contains(it)), "{}", feature.name);
         }
     }
 
