@@ -30,6 +30,8 @@ use crate::cluster::{Cluster, ClusterConfig, System};
 const ROUND_DIVISOR: u32 = 50;
 /// A row begins no further round after this part of `--duration`.
 const ROW_DIVISOR: u32 = 3;
+/// A node begins to compact within this time after a burst of deletions.
+const COMPACTION_DELAY: Duration = Duration::from_millis(2500);
 /// The distance from the first port to the ports of a restore's or a mirror's destination.
 const DESTINATION_PORT_OFFSET: u16 = 50;
 
@@ -149,7 +151,14 @@ impl Bench<'_, '_> {
             one.feature.name == other.feature.name && one.point == other.point
         };
 
+        let mut has_tombstones = false;
         for rows in rows.chunk_by_mut(is_same_job) {
+            let leaves_tombstones = rows[0].feature.work.leaves_tombstones();
+            if has_tombstones && !leaves_tombstones {
+                self.wait_for_compaction()?;
+            }
+            has_tombstones = leaves_tombstones;
+
             let began = Instant::now();
             let mut peer_costs = Vec::new();
 
@@ -169,6 +178,13 @@ impl Bench<'_, '_> {
             eprintln!("  ... {}, {} ({:.1?})", feature.name, point.size, began.elapsed());
         }
         Ok(())
+    }
+
+    /// Waits for the compaction that follows deletions, so that the next rows do not pay for it.
+    fn wait_for_compaction(&self) -> Result<()> {
+        let Some((_, cluster)) = &self.ringkv else { return Ok(()) };
+        self.run.sleep(COMPACTION_DELAY)?;
+        self.run.session.settle(cluster)
     }
 
     /// Returns the peer that a row is compared with. Thresholds are ringkv's own, so they have none.

@@ -125,6 +125,10 @@ impl Work {
         matches!(self, Self::Keys(Op::Delete, _) | Self::DeletePrefix)
     }
 
+    pub fn leaves_tombstones(self) -> bool {
+        self.deletes_keys() || self == Self::Lock
+    }
+
     pub fn needs_destination(self) -> bool {
         matches!(self, Self::Restore | Self::Mirror)
     }
