@@ -12,7 +12,7 @@ from network import EPOCH, SILENT, Network
 
 from ringkv import Append, AsyncClient, Client, Get, Put
 from ringkv._core.batches import batch
-from ringkv._core.documents import document_in
+from ringkv._core.documents import Reader, document_in
 from ringkv._core.effects import Send
 from ringkv._core.wire import RAW_VALUES, Answer
 
@@ -57,6 +57,13 @@ def test_a_response_can_arrive_in_pieces_of_any_size() -> None:
         pieces = [body[start : start + size] for start in range(0, len(body), size)]
         document = document_in(Answer(200, FROM_NEW_NODE.headers, pieces=pieces), "results")
         assert document["results"][0]["value"] == LARGE
+
+
+def test_a_piece_is_released_once_it_is_read() -> None:
+    pieces = [b"ab", b"cd", b"ef"]
+    reader = Reader(pieces)
+    assert reader.read(3) == b"abc"
+    assert pieces == [b"ef"]
 
 
 def test_a_value_may_have_the_media_type_of_the_format(client: Client) -> None:

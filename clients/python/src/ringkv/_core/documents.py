@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import json
 import struct
-from collections.abc import Sequence
 from typing import Any
 
 from .idempotency import Idempotency
@@ -55,7 +54,7 @@ def post(target: str, document: dict[str, Any], idempotency: Idempotency | None)
 
 
 def document_in(answer: Answer, items: str) -> Any:
-    """Parses a response. A raw value becomes the `value` of its item in the list `items`, as bytes."""
+    """Consumes a response. A raw value becomes the `value` of its item in the list `items`, as bytes."""
     if answer.headers.get("content-type") != RAW_VALUES:
         return json.loads(answer.body)
 
@@ -69,11 +68,15 @@ def document_in(answer: Answer, items: str) -> Any:
 
 
 class Reader:
-    """Reads a body that has arrived in pieces."""
+    """Reads a body that has arrived in pieces, and removes them from their list.
 
-    def __init__(self, pieces: Sequence[bytes]) -> None:
+    Later values then reuse the memory of earlier pieces. New memory costs more in page faults than the copy does.
+    """
+
+    def __init__(self, pieces: list[bytes]) -> None:
         self.left = sum(map(len, pieces))
-        self._pieces = iter(pieces)
+        pieces.reverse()
+        self._pieces = pieces
         self._piece = b""
         self._offset = 0
 
@@ -92,7 +95,7 @@ class Reader:
         while end > len(self._piece):
             parts.append(memoryview(self._piece)[start:])
             start, end = 0, end - len(self._piece)
-            self._piece = next(self._pieces)
+            self._piece = self._pieces.pop()
         parts.append(memoryview(self._piece)[:end])
         self._offset = end
         return b"".join(parts)

@@ -6,7 +6,7 @@ import base64
 import binascii
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import quote
@@ -64,7 +64,7 @@ class Answer:
     """Whether an earlier attempt may have been executed without anybody hearing of it."""
     queued_seconds: float = 0.0
     """How long the call has waited for its turn, which does not count toward its timeout."""
-    pieces: Sequence[bytes] = ()
+    pieces: list[bytes] | None = None
     """Replaces a `body` with raw values. Joining the pieces would copy each value once more."""
 
     @property
