@@ -84,7 +84,7 @@ pub use identity::{
 pub use latency::{DiskMeters, LatencyMeter, disk_traffic};
 pub use legacy::is_below_floor;
 pub use options::StorageSettings;
-pub use page::{Page, PageRecord, PageRequest};
+pub use page::{Page, PageReader, PageRecord, PageRequest};
 pub use pressure::WriteMeter;
 pub use read_point::ReadPoint;
 pub use set_aside::SetAsideStore;

@@ -10,6 +10,7 @@ use kvcore::Generation;
 use kvcore::partition::RecordHead;
 use placement::PartitionId;
 
+pub use self::without_blobs::PageReader;
 use super::data::Tier;
 use super::error::StorageError;
 use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
@@ -73,7 +74,7 @@ impl ReadPoint {
         request: PageRequest<'_>,
     ) -> Result<Page, StorageError> {
         // After a failure, the ordinary iterator reports the error.
-        if let Some(page) = self.page_without_blobs(partition, generation, request, Tier::Disk) {
+        if let Some(page) = PageReader::new(self, Tier::Disk).page(partition, generation, request) {
             return Ok(page);
         }
 
@@ -98,15 +99,10 @@ impl ReadPoint {
         page.finish(self)
     }
 
-    /// Like [`ReadPoint::page`], but returns `None` if the page may need the disk.
+    /// Returns a reader of the pages that need no disk I/O.
     #[must_use]
-    pub fn cached_page(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-        request: PageRequest<'_>,
-    ) -> Option<Page> {
-        self.page_without_blobs(partition, generation, request, Tier::Memory)
+    pub fn cached_pages(&self) -> PageReader<'_> {
+        PageReader::new(self, Tier::Memory)
     }
 
     /// Reads a record that a page has listed without its contents.
@@ -124,13 +120,16 @@ impl ReadPoint {
         })?;
         Ok(Some((head, record)))
     }
+}
 
-    fn page_without_blobs(
-        &self,
+impl PageReader<'_> {
+    /// Like [`ReadPoint::page`], but returns `None` after an error, or if the page may need a blob
+    /// or a tier that this reader does not read.
+    pub fn page(
+        &mut self,
         partition: PartitionId,
         generation: Generation,
         request: PageRequest<'_>,
-        tier: Tier,
     ) -> Option<Page> {
         if request.record_bytes_max as u64 > BLOB_BYTES_MIN {
             return None;
@@ -139,10 +138,10 @@ impl ReadPoint {
             return Some(Page::default());
         };
 
+        let point = self.point;
         let mut page = PageBuilder::new(request);
-        let scan = || without_blobs::scan(self, &range, tier, &mut page);
-        let is_complete = self.database().count_tombstones(scan);
-        page.finish(self).ok().filter(|_| is_complete)
+        let is_complete = point.database().count_tombstones(|| self.scan(&range, &mut page));
+        page.finish(point).ok().filter(|_| is_complete)
     }
 }
 

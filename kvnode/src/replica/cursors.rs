@@ -282,6 +282,7 @@ impl Cursor {
         let (keys_max, _) = context.limits();
         let records = (2 * keys_max / context.parts.len()).max(RECORDS_MIN).min(keys_max.max(1));
 
+        let mut cached = context.point.cached_pages();
         let mut uncached = Vec::new();
         for (index, part) in context.parts.iter().enumerate() {
             let lane = &mut self.lanes[index];
@@ -295,11 +296,12 @@ impl Cursor {
             lane.records = records;
 
             let request = self.request(index, start, context);
-            match context.point.cached_page(part.partition, part.generation, request) {
+            match cached.page(part.partition, part.generation, request) {
                 Some(page) => self.fill(index, page, context),
                 None => uncached.push(index),
             }
         }
+        drop(cached);
 
         let threads = (uncached.len() / SEEKS_PER_THREAD_MIN).min(SEEK_THREADS_MAX);
         let read = |&index: &usize| (index, self.read_lane(index, start, context));

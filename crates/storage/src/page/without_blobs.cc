@@ -2,6 +2,7 @@
 
 #include <chrono>
 #include <memory>
+#include <string>
 
 #include "db/snapshot_impl.h"
 #include "rocksdb/db.h"
@@ -27,26 +28,39 @@ struct ringkv_scan_t {
 };
 using Visit = bool (*)(void* state, ringkv_slice_t key, ringkv_slice_t value);
 
+// An iterator with what its options point to. RocksDB allows the bounds to change before a seek.
+struct ringkv_reader_t {
+  // An iterator reads only the number. The caller's real snapshot keeps the data.
+  rocksdb::SnapshotImpl snapshot{};
+  std::string from_bytes, to_bytes;
+  rocksdb::Slice from, to;
+  std::unique_ptr<rocksdb::Iterator> rows;
+};
+
+extern "C" ringkv_reader_t* ringkv_reader_create() { return new ringkv_reader_t(); }
+extern "C" void ringkv_reader_destroy(ringkv_reader_t* reader) { delete reader; }
+
 extern "C" bool ringkv_scan_without_blobs(rocksdb_t* db, rocksdb_column_family_handle_t* family,
-                                          const ringkv_scan_t* scan, void* state, Visit visit) {
+                                          ringkv_reader_t* reader, const ringkv_scan_t* scan,
+                                          void* state, Visit visit) {
   using namespace rocksdb;
 
-  // An iterator reads only the number. The caller's real snapshot keeps the data.
-  SnapshotImpl snapshot{};
-  snapshot.number_ = scan->sequence;
+  reader->from = reader->from_bytes.assign(scan->from.data, scan->from.size);
+  reader->to = reader->to_bytes.assign(scan->to.data, scan->to.size);
 
-  Slice from(scan->from.data, scan->from.size);
-  Slice to(scan->to.data, scan->to.size);
+  auto& rows = reader->rows;
+  if (!rows) {
+    reader->snapshot.number_ = scan->sequence;
 
-  ReadOptions options;
-  options.snapshot = &snapshot;
-  options.iterate_lower_bound = &from;
-  options.iterate_upper_bound = &to;
-  options.deadline = std::chrono::microseconds(scan->deadline_micros);
-  options.read_tier = scan->is_memory_only ? kBlockCacheTier : kReadAllTier;
-  options.allow_unprepared_value = true;
-
-  std::unique_ptr<Iterator> rows(db->rep->NewIterator(options, family->rep));
+    ReadOptions options;
+    options.snapshot = &reader->snapshot;
+    options.iterate_lower_bound = &reader->from;
+    options.iterate_upper_bound = &reader->to;
+    options.deadline = std::chrono::microseconds(scan->deadline_micros);
+    options.read_tier = scan->is_memory_only ? kBlockCacheTier : kReadAllTier;
+    options.allow_unprepared_value = true;
+    rows.reset(db->rep->NewIterator(options, family->rep));
+  }
   scan->is_reverse ? rows->SeekToLast() : rows->SeekToFirst();
 
   while (rows->Valid()) {
@@ -55,5 +69,8 @@ extern "C" bool ringkv_scan_without_blobs(rocksdb_t* db, rocksdb_column_family_h
     if (!visit(state, {key.data(), key.size()}, {value.data(), value.size()})) break;
     scan->is_reverse ? rows->Prev() : rows->Next();
   }
-  return rows->status().ok();
+
+  // The next scan must not inherit an error.
+  if (!rows->status().ok()) rows.reset();
+  return rows != nullptr;
 }

@@ -68,6 +68,49 @@ fn pages_follow_each_other_in_key_order() {
 }
 
 #[test]
+fn a_reader_keeps_to_the_range_of_each_page() {
+    let mut fixture = Fixture::with_replica(1);
+    for generation in [1, 2, 4] {
+        for key in [b"a1", b"a2", b"a3", b"b1"] {
+            fixture.put(generation, key, record(generation, key));
+        }
+    }
+
+    for source in ["memtable", "file"] {
+        let point = fixture.database.read_point();
+        let mut reader = point.cached_pages();
+        for (prefix, reverse) in [(b"a", false), (b"b", true), (b"b", false), (b"a", true)] {
+            for generation in [1, 2, 3, 4, 2].map(Generation) {
+                // This read fills the cache.
+                let request = PageRequest { reverse, records_max: 2, ..page_of(prefix) };
+                let expected = point.page(PARTITION, generation, request).unwrap();
+
+                let request = PageRequest { record_bytes_max: 1024, ..request };
+                let found = reader.page(PARTITION, generation, request);
+                assert_eq!(found, Some(expected), "{source}: {generation:?} {request:?}");
+            }
+        }
+        fixture.flush();
+    }
+}
+
+#[test]
+fn a_reader_continues_after_a_page_that_is_not_cached() {
+    let mut fixture = Fixture::with_replica(1);
+    fixture.put(1, b"k", record(1, b"value"));
+    fixture.flush();
+    let (fixture, _) = fixture.reopen();
+
+    let point = fixture.database.read_point();
+    let mut reader = point.cached_pages();
+    let request = PageRequest { record_bytes_max: 1024, ..page_of(b"") };
+    assert_eq!(reader.page(PARTITION, Generation(1), request), None);
+
+    let expected = point.page(PARTITION, Generation(1), request).unwrap();
+    assert_eq!(reader.page(PARTITION, Generation(1), request), Some(expected));
+}
+
+#[test]
 fn both_bounds_are_exclusive_in_both_directions() {
     let mut fixture = Fixture::with_replica(1);
     let keys: [&[u8]; 8] = [b"", b"a", b"a\0", b"a\xff", b"a\xff\xff", b"b", b"\xff", b"\xff\xff"];
