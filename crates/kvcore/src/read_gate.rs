@@ -45,6 +45,7 @@ pub struct ReadGate {
     is_clock_guessed: AtomicBool,
     renewal_requested: AtomicBool,
     is_learner: AtomicBool,
+    is_voter: AtomicBool,
     is_joint: AtomicBool,
     has_reader: AtomicBool,
     /// The fields of the [`RangeSet`] of disputed keys.
@@ -337,6 +338,17 @@ impl ReadGate {
 
     pub(crate) fn note_joint(&self, is_joint: bool) {
         self.is_joint.store(is_joint, Ordering::Release);
+    }
+
+    /// Returns whether the replica votes, even if it is damaged. A replica that waits for its first
+    /// snapshot is neither a voter nor a learner.
+    #[must_use]
+    pub fn is_voter(&self) -> bool {
+        self.is_voter.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn note_voter(&self, is_voter: bool) {
+        self.is_voter.store(is_voter, Ordering::Release);
     }
 
     pub(crate) fn note_learner(&self, is_learner: bool) {

@@ -171,6 +171,12 @@ impl Groups {
         })
     }
 
+    /// Returns the partitions in which this node votes, in ascending order.
+    pub(crate) fn voters(&self) -> Vec<PartitionId> {
+        let voters = self.local().filter(|(_, _, replica)| replica.gate.is_voter());
+        voters.filter_map(|(group, ..)| group.partition()).collect()
+    }
+
     /// Returns the number of groups that this node leads.
     #[must_use]
     pub fn leader_count(&self) -> usize {

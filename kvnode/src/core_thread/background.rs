@@ -33,6 +33,7 @@ use storage::{Compactor, Database, DiskGuard, LogCompactor, ReadPoint, chain};
 use super::digests::{Priority, WantedDigests};
 use super::log_repair::LogRepair;
 use crate::core_handle::CoreHandle;
+use crate::core_handle::groups::GroupTable;
 use crate::observability::log_once::LogOnce;
 use crate::runtime::fatal::AbortOnPanic;
 
@@ -86,6 +87,7 @@ pub(super) struct WorkerContext {
     pub database: Database,
     pub snapshots: Snapshots,
     pub core: CoreHandle,
+    pub groups: GroupTable,
     pub disk: Arc<DiskGuard>,
     /// Fault injection for tests: corrupts one sub-range of each digest.
     pub corrupt_digest: bool,
@@ -381,8 +383,11 @@ impl WorkerContext {
                 };
 
                 let is_scrub = request.priority == Priority::Scrub;
-                if is_scrub && let Err(cause) = self.database.verify_files(partition, &mut pace) {
-                    return self.report_unchecked(request, cause);
+                if is_scrub {
+                    let voters = self.groups.load().voters();
+                    if let Err(cause) = self.database.verify_files(partition, &voters, &mut pace) {
+                        return self.report_unchecked(request, cause);
+                    }
                 }
 
                 let digest =

@@ -98,13 +98,14 @@ impl CoreThread {
         let mut executor = Executor {
             shard: 0,
             view: view.clone(),
-            groups: GroupWriter::new(groups),
+            groups: GroupWriter::new(groups.clone()),
             recoveries: self.recoveries,
             background: Arc::new(Background::spawn(WorkerContext {
                 node: config.node,
                 database: database.clone(),
                 snapshots,
                 core: handle.clone(),
+                groups,
                 disk: Arc::clone(&disk),
                 corrupt_digest: config.faults.corrupt_digest(),
                 stopping: Arc::default(),

@@ -133,6 +133,7 @@ impl RaftGroup {
         gate.locks().note_written(&progress.state.transactions);
         gate.note_disputed(progress.state.disputed());
         gate.note_closure(progress.state.closure);
+        gate.note_voter(raw.store().record.configuration.is_voter(id));
         let health = match raw.store().record.trust.needs_snapshot {
             Some(SnapshotNeed::Untrusted) => DataHealth::Damaged(Damage::Untrusted),
             Some(SnapshotNeed::Discard(_)) => DataHealth::Damaged(Damage::Unreadable),

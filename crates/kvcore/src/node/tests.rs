@@ -618,6 +618,7 @@ fn a_scrub_detects_a_lost_record_and_the_next_leader_still_reports_it() {
     trio.start(wrong);
     trio.step();
     assert!(is_closed(&trio).is_some(), "a restart must not clear the verdict");
+    assert!(trio.gate(wrong, group()).is_voter(), "its share of the files must not change");
 
     trio.stop(leader);
     let next = (leader + 2) % 3;

@@ -50,14 +50,17 @@ impl From<io::Error> for EngineError {
 
 impl Database {
     /// Verifies the files of one partition, and that partition's share of the files that all
-    /// partitions use. Scrubbing every local voter therefore verifies the whole data directory.
+    /// partitions use. `voters` are the partitions of the local voters, in ascending order.
+    /// Scrubbing each of them verifies the whole data directory.
     ///
     /// # Errors
     /// The reason why a file is unchecked. The scrub must be repeated.
-    pub fn verify_files(&self, partition: PartitionId, pace: Pace<'_>) -> Result<(), String> {
-        let mut voters = self.replica_records();
-        voters.retain(|(_, record)| record.configuration.is_voter(record.replica));
-        let voters: Vec<_> = voters.iter().filter_map(|(group, _)| group.partition()).collect();
+    pub fn verify_files(
+        &self,
+        partition: PartitionId,
+        voters: &[PartitionId],
+        pace: Pace<'_>,
+    ) -> Result<(), String> {
         let is_own_share =
             |number: u64| voters.get(number as usize % voters.len().max(1)) == Some(&partition);
 

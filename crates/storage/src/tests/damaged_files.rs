@@ -87,7 +87,7 @@ pub(super) fn flip(path: &Path, percent: usize) {
 
 fn scrub(database: &Database) {
     for partition in PARTITIONS {
-        database.verify_files(partition, &mut |_| ControlFlow::Continue(())).unwrap();
+        database.verify_files(partition, &PARTITIONS, &mut |_| ControlFlow::Continue(())).unwrap();
     }
 }
 

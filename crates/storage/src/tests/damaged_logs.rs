@@ -119,7 +119,8 @@ fn a_scrub_replaces_a_corrupt_log() {
         flip(&find(fixture.directory.path()), 20);
         assert!(try_open(fixture.crash().path()).is_err());
 
-        fixture.database.verify_files(PARTITION, &mut |_| ControlFlow::Continue(())).unwrap();
+        let mut pace = |_| ControlFlow::Continue(());
+        fixture.database.verify_files(PARTITION, &[PARTITION], &mut pace).unwrap();
         assert_eq!(fixture.database.take_findings().len(), 1);
         assert_opens_with(fixture.reopen().0.crash().path(), 2);
     }

@@ -386,7 +386,8 @@ fn a_replica_with_a_file_that_may_be_stale_supplies_nothing() {
         fs::write(file, bytes).unwrap();
     });
     let database = &replica.fixture.database;
-    database.verify_files(PARTITION, &mut |_| std::ops::ControlFlow::Continue(())).unwrap();
+    let mut pace = |_| std::ops::ControlFlow::Continue(());
+    database.verify_files(PARTITION, &[PARTITION], &mut pace).unwrap();
 
     let read = database.readable_rows(PARTITION, &RowQuery::starting_at(RowKey::START));
     assert_matches!(read, Err(ReadRowsError::Untrusted));

@@ -238,6 +238,7 @@ impl<R> Replica<R> {
     /// Publishes the applied state to the read gate after the batch was written. Notifies the
     /// watches and readers that wait for it.
     pub fn publish_applied(&mut self, effects: &mut Vec<Effect<R>>) {
+        self.raft.gate.note_voter(self.raft.log().record.configuration.is_voter(self.raft.id));
         if self.raft.is_damaged() || self.raft.is_set_aside() {
             // Readers treat a closed gate, whose applied index is 0, as a missing replica.
             self.raft.gate.close();
