@@ -2,13 +2,14 @@
 
 pub mod unreadable;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use comfy_table::Cell;
 use kvadmin::status::phrases::has_alarm;
 use kvapi::Client;
 use kvapi::alarms::AlarmKind;
+use kvapi::plans::{MIGRATIONS_PATH, Migrations, MoveStage, PlanPhase};
 use kvapi::scrub::{
     PartitionDifference, REPAIR_COPIES_PATH, RepairCopiesAnswer, RepairCopiesRequest, SCRUB_PATH,
     ScrubRequest, ScrubStatus,
@@ -88,7 +89,7 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
         }
 
         if checked.0.elapsed() >= UNAVAILABLE_MAX {
-            if checked.1 == found.compared && failures(&client).await.is_some() {
+            if checked.1 == found.compared && obstacle(&client, &found).await.is_some() {
                 break;
             }
             checked = (Instant::now(), found.compared);
@@ -143,16 +144,38 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
     disks?;
 
     if missed > 0 {
-        let partitions = count(missed, "partition");
-        if let Some(causes) = failures(&client).await {
-            let message = format!("{partitions} not compared: {causes}");
-            return Err(Failure::new(Exit::CheckFailed, message)
-                .with_hint("fix the cause; the nodes retry the scrub automatically"));
-        }
-        let message = format!("{partitions} not compared: some replicas are unavailable");
-        return Err(Failure::new(Exit::CheckFailed, message).with_hint("kvctl status"));
+        let unavailable = || ("some replicas are unavailable".to_owned(), "kvctl status");
+        let (cause, hint) = obstacle(&client, &found).await.unwrap_or_else(unavailable);
+        let message = format!("{} not compared: {cause}", count(missed, "partition"));
+        return Err(Failure::new(Exit::CheckFailed, message).with_hint(hint));
     }
     Ok(())
+}
+
+/// Returns why a scrub cannot end without an operator, and a hint.
+async fn obstacle(client: &Client, found: &ScrubStatus) -> Option<(String, &'static str)> {
+    if let Some(causes) = failures(client).await {
+        return Some((causes, "fix the cause; the nodes retry the scrub automatically"));
+    }
+
+    let paused = paused_partitions(&client.ask(MIGRATIONS_PATH).await.ok()?);
+    if paused == 0 || found.compared + found.incomplete + paused < found.partitions {
+        return None;
+    }
+    let cause = format!("a plan's transfers of {} are paused", count(paused, "partition"));
+    let hint = "continue the plan with `kvctl migrate resume`, or with `kvctl migrate throttle` if \
+                the rate is 0; the scrub then continues automatically";
+    Some((cause, hint))
+}
+
+/// Counts the partitions with a paused transfer. A leader starts no scrub while it sends a snapshot.
+fn paused_partitions(migrations: &Migrations) -> u32 {
+    let moving = migrations.plans.iter().filter(|plan| plan.phase == PlanPhase::Moving);
+    let paused = moving.filter(|plan| plan.paused || plan.copies_paused);
+    let moves = paused.flat_map(|plan| plan.at(MoveStage::Copying));
+
+    let partitions: BTreeSet<_> = moves.map(|mv| mv.partition).collect();
+    u32::try_from(partitions.len()).unwrap_or(u32::MAX)
 }
 
 /// Returns why nodes cannot check their files, if any node reports that.
