@@ -252,10 +252,12 @@ impl Claim {
         self.save().await
     }
 
-    /// Records that a partition of the source is compared, and that the keys that changed meanwhile
+    /// Records that partitions of the source are compared, and that the keys that changed meanwhile
     /// are copied.
-    pub async fn record_compared(&mut self, partition: usize) -> Result<(), Error> {
-        self.marker.add_compared(partition);
+    pub async fn record_compared(&mut self, partitions: &[usize]) -> Result<(), Error> {
+        for partition in partitions {
+            self.marker.add_compared(*partition);
+        }
         self.save().await
     }
 

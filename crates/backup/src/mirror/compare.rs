@@ -84,6 +84,7 @@ impl Mirror {
                 biased;
                 written = lanes.next() => {
                     unrecorded.push_back(written?);
+                    lanes.gather(&mut unrecorded).await;
                     claim.record_seen(changes.seen()).await?;
                 }
                 () = ready(()), if !unrecorded.is_empty() => {}
@@ -92,19 +93,38 @@ impl Mirror {
             }
             self.copy_changes(changes, claim, lag).await?;
 
-            let Some(mut written) = unrecorded.pop_front() else { continue };
-            self.copy(&mut written.changed, HELD_BACK_KEYS_PER_ROUND, changes).await?;
-            if !written.changed.is_exhausted() {
-                unrecorded.push_front(written);
+            let compared = self.copy_held_back(&mut unrecorded, changes).await?;
+            if compared.is_empty() {
                 continue;
             }
 
-            let Written { partition, recorded, .. } = written;
-            claim.record_compared(partition).await?;
-            done += 1;
-            // If the lane has failed, the next round reports that.
-            let _ = recorded.send(());
+            let partitions: Vec<_> = compared.iter().map(|it| it.partition).collect();
+            claim.record_compared(&partitions).await?;
+            done += partitions.len();
+            for written in compared {
+                // If the lane has failed, the next round reports that.
+                let _ = written.recorded.send(());
+            }
         }
         Ok(())
+    }
+
+    /// Copies one round of held-back keys. Removes and returns the partitions that have none left.
+    async fn copy_held_back(
+        &self,
+        unrecorded: &mut VecDeque<Written>,
+        changes: &Changes,
+    ) -> Result<Vec<Written>, Stop> {
+        let mut compared = Vec::new();
+        let mut keys_left = HELD_BACK_KEYS_PER_ROUND;
+        while let Some(written) = unrecorded.front_mut() {
+            let copied = self.copy(&mut written.changed, keys_left, changes).await?;
+            keys_left = keys_left.saturating_sub(copied);
+            if !written.changed.is_exhausted() {
+                break;
+            }
+            compared.extend(unrecorded.pop_front());
+        }
+        Ok(compared)
     }
 }

@@ -6,11 +6,13 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use backup_format::Range;
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, mpsc, oneshot};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 
 use super::Mirror;
 use super::changes::Changes;
@@ -20,6 +22,9 @@ use crate::Error;
 use crate::source::{TempShare, TempSpace};
 
 const LANES: usize = 4;
+/// How long a written partition waits for those of the other lanes. Small partitions then share a
+/// write of the marker, and their own writes begin together and can share syncs.
+const GATHER_TIME: Duration = Duration::from_millis(20);
 
 /// The running lanes. They are aborted on drop.
 pub struct Lanes {
@@ -75,6 +80,11 @@ impl Lanes {
                 Some(written) = self.written.recv() => return Ok(written),
             }
         }
+    }
+
+    /// Adds the partitions that the other lanes finish soon.
+    pub async fn gather(&mut self, written: &mut VecDeque<Written>) {
+        gather(&mut self.written, written, self.tasks.len()).await;
     }
 
     /// Stops the lanes between their writes. An abandoned write could be applied late, and replace
@@ -156,5 +166,34 @@ impl Shared {
         // Either step fails only if the comparison has ended.
         let _ = self.written.send(Written { partition, changed, recorded }).await;
         until_recorded.await.map_err(|_| Error::other("the comparison has stopped"))
+    }
+}
+
+/// Receives until there are `count` items, for at most [`GATHER_TIME`].
+async fn gather<T>(receiver: &mut mpsc::Receiver<T>, items: &mut VecDeque<T>, count: usize) {
+    let deadline = Instant::now() + GATHER_TIME;
+    while items.len() < count
+        && let Ok(Some(item)) = timeout_at(deadline, receiver.recv()).await
+    {
+        items.push_back(item);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn gathering_ends_with_the_last_lane_or_without_it() {
+        let (sender, mut receiver) = mpsc::channel(LANES);
+        sender.send(1).await.unwrap();
+        sender.send(2).await.unwrap();
+        let mut items = VecDeque::from([0]);
+
+        gather(&mut receiver, &mut items, 2).await;
+        assert_eq!(items, [0, 1]);
+
+        gather(&mut receiver, &mut items, LANES).await;
+        assert_eq!(items, [0, 1, 2]);
     }
 }
