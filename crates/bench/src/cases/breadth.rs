@@ -243,8 +243,12 @@ impl Bench<'_, '_> {
             clients::fill(cluster, &job)?;
             self.filled.insert((system.name(), job.prefix.clone()));
         }
-        if job.work == Work::Resume {
-            job.resume_from = clients::fall_behind(cluster, &job)?;
+        if matches!(job.work, Work::Watch | Work::Resume) {
+            clients::start_feeds(cluster, &job)?;
+            if job.work == Work::Resume {
+                job.resume_from = clients::fall_behind(cluster, &job)?;
+            }
+            self.run.session.settle(cluster)?;
         }
 
         let limit = match row.feature.setting {

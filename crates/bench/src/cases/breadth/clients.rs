@@ -159,12 +159,23 @@ pub fn fill(cluster: &Cluster, job: &Job) -> Result<()> {
     }
 }
 
+/// Opens a watch on each of ringkv's nodes. A node's first watch writes to the log of every partition,
+/// and only the row that happens to come first would pay for that.
+pub fn start_feeds(cluster: &Cluster, job: &Job) -> Result<()> {
+    if cluster.system == System::Ringkv {
+        for address in cluster.addresses() {
+            http::resume_token(address, job)?;
+        }
+    }
+    Ok(())
+}
+
 /// Returns a position in the events of a job's prefix. Many writes to other keys follow it, and then one
 /// write to the prefix.
 pub fn fall_behind(cluster: &Cluster, job: &Job) -> Result<String> {
     let position = match cluster.system {
         System::Etcd => etcd::revision(cluster)?,
-        _ => http::resume_token(cluster, job)?,
+        _ => http::resume_token(&cluster.addresses()[0], job)?,
     };
 
     fill(cluster, &Job::new(job.work, "backlog/".to_owned(), BACKLOG))?;

@@ -67,8 +67,8 @@ pub fn put_all(cluster: &Cluster, job: &Job) -> Result<()> {
     Ok(())
 }
 
-pub fn resume_token(cluster: &Cluster, job: &Job) -> Result<String> {
-    let line = watch(&cluster.addresses()[0], job, "")?.read_until(TOKEN, 1)?;
+pub fn resume_token(address: &str, job: &Job) -> Result<String> {
+    let line = watch(address, job, "")?.read_until(TOKEN, 1)?;
     let token = line.split(TOKEN).nth(1).and_then(|rest| rest.split('"').next());
     Ok(token.context("an event has no token")?.to_owned())
 }
