@@ -1,31 +1,33 @@
 //! Single-key commands as state machines: `Operation::next` takes the result of the last read or
 //! write and returns the next effect.
 //!
-//! Most commands are one write. A command that returns the value it replaces is an atomic batch
-//! that starts with a read. A command that depends on the current value reads it, writes on the
-//! condition that its version is unchanged, and restarts on a conflict. To make that safe, changing
-//! a key's expiry here also gives the key a new version.
+//! Most commands are one write. A conditional `EXPIRE` reads the key, writes on the condition that
+//! it is unchanged, and reads again after a conflict. Changing a key's expiry also gives the key a
+//! new version, so that other conditional writes notice it.
+//!
+//! A write that [depends on the value's type](Operation::writes_by_type) has no state machine,
+//! because it always runs in a [transaction](crate::transaction).
 
 mod expiry;
 mod lookup;
 mod partial;
 mod properties;
+mod string_write;
 
 use bytes::Bytes;
-use kvcore::Version;
 use kvcore::partition::{
     Action, Command, Condition, Lifetime, Record, SingleOutcome, StoredResult, Write, WriteOutcome,
     WriteResult,
 };
 
-use crate::hash::{self, Hash, HashRead, HashWrite, is_hash};
-use crate::number::Float;
+use crate::hash::{HashRead, HashWrite, is_hash};
 use crate::reply::Reply;
 use crate::strings;
 pub use expiry::{Expiry, ExpiryRule};
 pub use lookup::Lookup;
 pub(crate) use lookup::range;
 pub use partial::PartialRead;
+pub use string_write::StringWrite;
 
 /// The inputs of an operation other than its key.
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +40,7 @@ pub struct Context {
 /// The result of an operation's previous effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The operation is starting or restarting.
+    /// The operation is starting.
     Start,
     /// The key was read.
     Read(Option<Record>),
@@ -57,9 +59,6 @@ pub enum Effect {
     Write(Vec<Write>),
     /// Send this reply. The operation is complete.
     Reply(Reply),
-    /// Apply this write and send the reply. If the write's condition fails, continue with
-    /// [`Event::Start`].
-    Replace(Write, Reply),
 }
 
 /// How the reply to a conditional write reports success and failure.
@@ -83,42 +82,18 @@ pub enum OperationKind {
         condition: Condition,
         reply_format: ReplyFormat,
     },
-    /// Stores a value and returns the previous value.
-    GetAndSet {
-        value: Bytes,
-        expiry: Expiry,
-        condition: Condition,
-    },
-    /// `SET IFEQ`: stores a value if the key has the expected value.
-    PutIfEqual {
-        value: Bytes,
-        expiry: Expiry,
-        expected: Bytes,
-        /// Whether the reply is the previous value.
-        returns_value: bool,
-    },
     Delete,
-    /// `DELIFEQ`: deletes the key if it has this value.
-    DeleteIfEqual(Bytes),
-    /// `GETDEL`.
-    GetAndDelete,
     /// `INCRBY` and its variants.
     Increment(i64),
-    Append(Bytes),
-    /// `SETRANGE`.
+    /// `EXPIRE` and its variants, or `PERSIST`.
+    Expire(Expiry, ExpiryRule),
+    /// `SETRANGE`, or `APPEND` if there is no offset.
     Overwrite {
-        offset: usize,
+        offset: Option<usize>,
         /// The bytes to write at `offset`.
         part: Bytes,
     },
-    /// `GETEX`.
-    GetAndExpire(Expiry),
-    /// `EXPIRE` and its variants.
-    Expire(Expiry, ExpiryRule),
-    /// Removes the key's expiry.
-    Persist,
-    /// `INCRBYFLOAT`.
-    IncrementFloat(Float),
+    WriteString(StringWrite),
     ReadHash(HashRead),
     WriteHash(HashWrite),
 }
@@ -164,196 +139,86 @@ impl Operation {
     pub fn next(&self, event: Event, context: &Context) -> Effect {
         match event {
             Event::Start => self.begin(context),
-            Event::Read(record) => self.on_read(record, context).unwrap_or_else(Effect::Reply),
-            Event::Written(results) => Effect::Reply(self.on_written(results)),
+            Event::Read(record) => self.on_read(record.as_ref(), context),
+            Event::Written(results) => Effect::Reply(self.on_written(&results)),
             Event::Rejected(result) => self.on_rejected(&result),
         }
     }
 
     fn begin(&self, context: &Context) -> Effect {
-        let lifetime = |expiry: Expiry| expiry.lifetime(context);
-        let put = |value: &Bytes, expiry: Expiry, condition: Condition| {
-            let value = value.clone();
-            let lifetime = lifetime(expiry);
-            self.write(Action::Put { value, content_type: None, lifetime }, condition)
-        };
-        let read = self.write(Action::Read, Condition::Always);
-
         Effect::Write(match &self.kind {
-            OperationKind::Lookup(_)
-            | OperationKind::PutIfEqual { .. }
-            | OperationKind::DeleteIfEqual(_)
-            | OperationKind::Overwrite { .. }
-            | OperationKind::Persist
-            | OperationKind::IncrementFloat(_)
-            | OperationKind::ReadHash(_)
-            | OperationKind::WriteHash(_) => return Effect::Read,
             OperationKind::Put { value, expiry, condition, reply_format: _ } => {
-                vec![put(value, *expiry, *condition)]
+                vec![self.put(value, *expiry, *condition, context)]
             }
-            OperationKind::GetAndSet { value, expiry, condition } => {
-                vec![read, put(value, *expiry, *condition)]
-            }
-            OperationKind::Delete => vec![self.write(Action::Delete, Condition::Present)],
-            OperationKind::GetAndDelete => {
-                vec![read, self.write(Action::Delete, Condition::Present)]
-            }
+            OperationKind::Delete => vec![self.delete()],
             OperationKind::Increment(by) => {
                 let action = Action::Increment { by: *by, lifetime: Lifetime::Unlimited };
                 vec![self.write(action, Condition::Always)]
             }
-            OperationKind::Append(more) => {
-                let bytes_max = context.value_bytes_max;
-                vec![self.append(more.clone(), Condition::Always, bytes_max), read]
-            }
-            OperationKind::GetAndExpire(expiry) => {
-                let mut writes = vec![read];
-                writes.extend(self.expire(*expiry, Condition::Present, context));
-                writes
-            }
             OperationKind::Expire(expiry, rule) if *rule == ExpiryRule::default() => {
                 self.expire(*expiry, Condition::Present, context)
             }
-            OperationKind::Expire(_, _) => return Effect::Read,
+            OperationKind::Lookup(_) | OperationKind::ReadHash(_) | OperationKind::Expire(..) => {
+                return Effect::Read;
+            }
+            OperationKind::Overwrite { .. }
+            | OperationKind::WriteString(_)
+            | OperationKind::WriteHash(_) => return Effect::Reply(unexpected_result()),
         })
     }
 
     /// Chooses the next effect after the key has been read.
-    fn on_read(&self, record: Option<Record>, context: &Context) -> Result<Effect, Reply> {
-        let record = record.as_ref();
-        let unchanged = record.map_or(Condition::Absent, |it| Condition::Version(it.version));
-        // A `touch` over HTTP changes the expiry, but keeps the version.
-        let untouched = Condition::unchanged_since(record.map(Record::head));
-        let expires_at_ms = record.and_then(|record| record.expires_at_ms);
-        let needs_string = self.writes_string() || matches!(self.kind, OperationKind::Increment(_));
-        if needs_string && record.is_some_and(is_hash) {
-            return Err(wrong_type());
-        }
-
-        let replace = |value: Bytes, content_type, reply| {
-            let action = Action::Put { value, content_type, lifetime: Lifetime::Kept };
-            Effect::Replace(self.write(action, unchanged), reply)
-        };
-        let content_type = || record.and_then(|record| record.content_type.clone());
-        let has_value = |expected: &Bytes| record.is_some_and(|record| record.value == *expected);
-
-        Ok(match &self.kind {
-            OperationKind::Lookup(lookup) => Effect::Reply(lookup.reply(record, context.now_ms)),
-            OperationKind::PutIfEqual { value, expiry, expected, returns_value } => {
-                let previous = returns_value.then(|| Lookup::Value.reply(record, context.now_ms));
-                if !has_value(expected) {
-                    return Ok(Effect::Reply(previous.unwrap_or(Reply::Null)));
-                }
-
-                let lifetime = expiry.lifetime(context);
-                let put = Action::Put { value: value.clone(), content_type: None, lifetime };
-                Effect::Replace(self.write(put, unchanged), previous.unwrap_or(Reply::OK))
-            }
-            OperationKind::DeleteIfEqual(expected) if has_value(expected) => {
-                Effect::Replace(self.write(Action::Delete, unchanged), Reply::flag(true))
-            }
-            OperationKind::Overwrite { offset, part } => {
-                let before = record.map(|record| &record.value[..]).unwrap_or_default();
-                if part.is_empty() {
-                    return Ok(Effect::Reply(Reply::count(before.len())));
-                }
-                let mut value = before.to_vec();
-                overwrite(&mut value, *offset, part, context)?;
-                let length = Reply::count(value.len());
-                replace(value.into(), content_type(), length)
-            }
-            OperationKind::IncrementFloat(by) => {
-                let invalid = || Reply::error(strings::NOT_A_FLOAT);
-                let number = record.map(|record| Float::parse(&record.value).ok_or_else(invalid));
-                let sum = by.added_to(number.transpose()?.as_ref())?;
-                replace(sum.clone(), content_type(), Reply::Bulk(sum))
-            }
-            OperationKind::ReadHash(read) => Effect::Reply(read.execute(record)?),
-            OperationKind::WriteHash(write) => {
-                let mut hash = Hash::of(record)?;
-                match hash.write(write, context.value_bytes_max)? {
-                    (reply, false) => Effect::Reply(reply),
-                    (reply, true) if hash.is_empty() => {
-                        Effect::Replace(self.write(Action::Delete, unchanged), reply)
-                    }
-                    (reply, true) => {
-                        replace(hash.encode(), Some(hash::CONTENT_TYPE.to_owned()), reply)
-                    }
-                }
-            }
+    fn on_read(&self, record: Option<&Record>, context: &Context) -> Effect {
+        Effect::Reply(match &self.kind {
+            OperationKind::Lookup(lookup) => lookup.reply(record, context.now_ms),
+            OperationKind::ReadHash(read) => read.execute(record).unwrap_or_else(|error| error),
             OperationKind::Expire(expiry, rule)
-                if record.is_some() && rule.allows(expires_at_ms, *expiry) =>
+                if record.is_some_and(|record| rule.allows(record.expires_at_ms, *expiry)) =>
             {
-                Effect::Write(self.expire(*expiry, untouched, context))
+                // A `touch` over HTTP changes the expiry, but keeps the version.
+                let untouched = Condition::unchanged_since(record.map(Record::head));
+                return Effect::Write(self.expire(*expiry, untouched, context));
             }
-            OperationKind::Persist if expires_at_ms.is_some() => {
-                Effect::Write(self.expire(Expiry::Never, untouched, context))
-            }
-            OperationKind::Expire(_, _)
-            | OperationKind::Persist
-            | OperationKind::DeleteIfEqual(_) => Effect::Reply(Reply::flag(false)),
-            // The existing value made the conditional write fail. If the key has been deleted
-            // since, try again.
-            OperationKind::GetAndSet { .. } => match record {
-                Some(record) => Effect::Reply(Reply::Bulk(record.value.clone())),
-                None => self.begin(context),
-            },
-            OperationKind::Increment(_) => Effect::Reply(Reply::error(strings::NOT_AN_INTEGER)),
+            OperationKind::Expire(..) => Reply::flag(false),
+            OperationKind::Increment(_) if record.is_some_and(is_hash) => wrong_type(),
+            OperationKind::Increment(_) => Reply::error(strings::NOT_AN_INTEGER),
             OperationKind::Put { .. }
             | OperationKind::Delete
-            | OperationKind::GetAndDelete
-            | OperationKind::Append(_)
-            | OperationKind::GetAndExpire(_) => unexpected_result(),
+            | OperationKind::Overwrite { .. }
+            | OperationKind::WriteString(_)
+            | OperationKind::WriteHash(_) => unexpected_result(),
         })
     }
 
     /// Builds the reply after the writes have taken effect.
-    fn on_written(&self, results: Vec<WriteResult>) -> Reply {
-        let read = |result: Option<&WriteResult>| match result {
-            Some(WriteResult::Read(Some(bytes))) => Record::decode(bytes.clone()).ok().map(Some),
-            Some(WriteResult::Read(None)) => Some(None),
-            _ => None,
-        };
-
+    fn on_written(&self, results: &[WriteResult]) -> Reply {
         match &self.kind {
             OperationKind::Put { reply_format: ReplyFormat::Status, .. } => Reply::OK,
             OperationKind::Put { reply_format: ReplyFormat::Flag, .. }
             | OperationKind::Delete
-            | OperationKind::Expire(_, _)
-            | OperationKind::Persist => Reply::flag(true),
-            OperationKind::GetAndSet { .. }
-            | OperationKind::GetAndDelete
-            | OperationKind::GetAndExpire(_) => match read(results.first()) {
-                Some(record) => Lookup::Value.reply(record.as_ref(), 0),
-                None => result_unavailable(),
-            },
-            OperationKind::Append(_) => match read(results.last()) {
-                Some(record) => Lookup::Length.reply(record.as_ref(), 0),
-                None => result_unavailable(),
-            },
+            | OperationKind::Expire(..) => Reply::flag(true),
             OperationKind::Increment(_) => match results.first() {
                 Some(WriteResult::Incremented { version: _, number }) => Reply::Number(*number),
-                _ => result_unavailable(),
+                _ => Reply::error("the command was applied, but its result is not available"),
             },
             OperationKind::Lookup(_)
-            | OperationKind::PutIfEqual { .. }
-            | OperationKind::DeleteIfEqual(_)
-            | OperationKind::Overwrite { .. }
-            | OperationKind::IncrementFloat(_)
             | OperationKind::ReadHash(_)
-            | OperationKind::WriteHash(_) => result_unavailable(),
+            | OperationKind::Overwrite { .. }
+            | OperationKind::WriteString(_)
+            | OperationKind::WriteHash(_) => unexpected_result(),
         }
     }
 
     /// Chooses the next effect after a write was rejected.
     fn on_rejected(&self, result: &WriteResult) -> Effect {
-        let text = match result {
-            WriteResult::ConditionFailed(current) => return self.on_condition_failed(*current),
-            WriteResult::Absent => return self.on_condition_failed(None),
+        Effect::Reply(match result {
+            WriteResult::ConditionFailed(_) | WriteResult::Absent => {
+                return self.on_condition_failed();
+            }
             // Read the key, because the error depends on its type.
             WriteResult::NotANumber(_) => return Effect::Read,
-            WriteResult::Overflow(_) => strings::OVERFLOW,
-            WriteResult::TooLong { .. } => strings::TOO_LONG,
+            WriteResult::Overflow(_) => Reply::error(strings::OVERFLOW),
+            WriteResult::TooLong { .. } => Reply::error(strings::TOO_LONG),
             WriteResult::Put(_)
             | WriteResult::Deleted(_)
             | WriteResult::Incremented { .. }
@@ -362,37 +227,36 @@ impl Operation {
             | WriteResult::Checked
             | WriteResult::OutOfBounds { .. }
             | WriteResult::ReadSkipped
-            | WriteResult::ReadOmitted(_) => return unexpected_result(),
-        };
-        Effect::Reply(Reply::error(text))
+            | WriteResult::ReadOmitted(_) => unexpected_result(),
+        })
     }
 
     /// Chooses the next effect after a write's condition failed.
-    fn on_condition_failed(&self, current: Option<Version>) -> Effect {
-        match &self.kind {
-            OperationKind::Put { reply_format: ReplyFormat::Status, .. }
-            | OperationKind::GetAndDelete
-            | OperationKind::GetAndExpire(_) => Effect::Reply(Reply::Null),
-            OperationKind::Put { reply_format: ReplyFormat::Flag, .. } | OperationKind::Delete => {
-                Effect::Reply(Reply::flag(false))
+    fn on_condition_failed(&self) -> Effect {
+        Effect::Reply(match &self.kind {
+            OperationKind::Put { reply_format: ReplyFormat::Status, .. } => Reply::Null,
+            OperationKind::Expire(_, rule) if *rule != ExpiryRule::default() => {
+                return Effect::Read;
             }
-            OperationKind::Expire(_, rule) if *rule == ExpiryRule::default() => {
-                Effect::Reply(Reply::flag(false))
-            }
-            OperationKind::GetAndSet { .. } if current.is_none() => Effect::Reply(Reply::Null),
-            OperationKind::GetAndSet { .. }
-            | OperationKind::Expire(_, _)
-            | OperationKind::Persist => Effect::Read,
+            OperationKind::Put { reply_format: ReplyFormat::Flag, .. }
+            | OperationKind::Delete
+            | OperationKind::Expire(..) => Reply::flag(false),
             OperationKind::Lookup(_)
-            | OperationKind::PutIfEqual { .. }
-            | OperationKind::DeleteIfEqual(_)
-            | OperationKind::Increment(_)
-            | OperationKind::Append(_)
-            | OperationKind::Overwrite { .. }
-            | OperationKind::IncrementFloat(_)
             | OperationKind::ReadHash(_)
+            | OperationKind::Increment(_)
+            | OperationKind::Overwrite { .. }
+            | OperationKind::WriteString(_)
             | OperationKind::WriteHash(_) => unexpected_result(),
-        }
+        })
+    }
+
+    fn put(&self, value: &Bytes, expiry: Expiry, condition: Condition, context: &Context) -> Write {
+        let lifetime = expiry.lifetime(context);
+        self.write(Action::Put { value: value.clone(), content_type: None, lifetime }, condition)
+    }
+
+    fn delete(&self) -> Write {
+        self.write(Action::Delete, Condition::Present)
     }
 
     /// Returns the writes that change the key's expiry and give it a new version.
@@ -401,13 +265,9 @@ impl Operation {
             return vec![self.write(Action::Delete, condition)];
         }
         let touch = Action::Touch { lifetime: expiry.lifetime(context) };
-        let renew = self.append(Bytes::new(), condition, usize::MAX);
-        vec![renew, self.write(touch, Condition::Always)]
-    }
-
-    fn append(&self, value: Bytes, condition: Condition, bytes_max: usize) -> Write {
-        let value_bytes_max = u32::try_from(bytes_max).unwrap_or(u32::MAX);
-        self.write(Action::Append { value, content_type: None, value_bytes_max }, condition)
+        let renew =
+            Action::Append { value: Bytes::new(), content_type: None, value_bytes_max: u32::MAX };
+        vec![self.write(renew, condition), self.write(touch, Condition::Always)]
     }
 
     fn write(&self, action: Action, condition: Condition) -> Write {
@@ -415,34 +275,12 @@ impl Operation {
     }
 }
 
-/// Writes `part` at `offset`, padding the value with zeros if necessary. An error leaves the value
-/// unchanged.
-pub(crate) fn overwrite(
-    value: &mut Vec<u8>,
-    offset: usize,
-    part: &[u8],
-    context: &Context,
-) -> Result<(), Reply> {
-    let end = offset.saturating_add(part.len());
-    let length = end.max(value.len());
-    if length > context.value_bytes_max {
-        return Err(Reply::error(strings::TOO_LONG));
-    }
-    value.resize(length, 0);
-    value[offset..end].copy_from_slice(part);
-    Ok(())
-}
-
 pub(crate) fn wrong_type() -> Reply {
     Reply::Error(strings::WRONG_TYPE.to_owned())
 }
 
-fn result_unavailable() -> Reply {
-    Reply::error("the command was applied, but its result is not available")
-}
-
-fn unexpected_result() -> Effect {
-    Effect::Reply(Reply::error("unexpected result for this command"))
+pub(crate) fn unexpected_result() -> Reply {
+    Reply::error("unexpected result for this command")
 }
 
 #[cfg(test)]

@@ -461,4 +461,4 @@ fn keys_of(steps: &[ParsedStep]) -> impl Iterator<Item = &Bytes> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

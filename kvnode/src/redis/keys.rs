@@ -111,8 +111,7 @@ impl<'a> Keys<'a> {
             return item.and_then(Item::into_reply).ok_or_else(unexpected_result);
         }
 
-        let only_changes_expiry =
-            matches!(operation.kind, OperationKind::Expire(..) | OperationKind::Persist);
+        let only_changes_expiry = matches!(operation.kind, OperationKind::Expire(..));
         let mut effect = operation.next(event, &self.context());
         loop {
             let event = match effect {
@@ -121,13 +120,6 @@ impl<'a> Keys<'a> {
                     Event::Read(self.read_metadata(operation.key.clone()).await?)
                 }
                 Effect::Read => Event::Read(self.read(operation.key.clone()).await?),
-                Effect::Replace(write, reply) => {
-                    match Event::of(self.write(WriteRequest::one(write)).await?) {
-                        Some(Event::Written(_)) => return Ok(reply),
-                        Some(_) => Event::Start,
-                        None => return Err(unexpected_result()),
-                    }
-                }
                 Effect::Write(writes) => {
                     let outcome = self.write_atomically(writes).await?;
                     Event::of(outcome).ok_or_else(unexpected_result)?
@@ -226,7 +218,7 @@ impl<'a> Keys<'a> {
         for operation in &operations {
             match operation.next(Event::Start, &context) {
                 Effect::Write(write) => writes.extend(write),
-                Effect::Read | Effect::Reply(_) | Effect::Replace(..) => {
+                Effect::Read | Effect::Reply(_) => {
                     return failed(unexpected_result());
                 }
             }

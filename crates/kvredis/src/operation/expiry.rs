@@ -51,7 +51,10 @@ pub struct ExpiryRule {
 
 impl ExpiryRule {
     pub(super) fn allows(self, current: Option<u64>, expiry: Expiry) -> bool {
-        let (Expiry::FromTtl(new) | Expiry::Absolute(new)) = expiry else { return true };
+        let new = match expiry {
+            Expiry::FromTtl(at) | Expiry::Absolute(at) => at,
+            Expiry::Never | Expiry::Kept => i64::MAX,
+        };
         let current = current.map(|at| i64::try_from(at).unwrap_or(i64::MAX));
         let violations = [
             self.if_no_expiry && current.is_some(),

@@ -3,7 +3,7 @@
 
 use kvcore::partition::Condition;
 
-use super::{Expiry, Operation, OperationKind};
+use super::{Expiry, Operation, OperationKind, StringWrite};
 use crate::access::KeyUse;
 use crate::hash::HashWrite;
 
@@ -11,16 +11,10 @@ impl Operation {
     /// Whether the reply reveals the value, so that the caller needs read access.
     #[must_use]
     pub fn reads(&self) -> bool {
-        matches!(
-            self.kind,
-            OperationKind::Lookup(_)
-                | OperationKind::ReadHash(_)
-                | OperationKind::PutIfEqual { .. }
-                | OperationKind::DeleteIfEqual(_)
-                | OperationKind::GetAndSet { .. }
-                | OperationKind::GetAndDelete
-                | OperationKind::GetAndExpire(_)
-        )
+        if let OperationKind::WriteString(write) = &self.kind {
+            return !matches!(write, StringWrite::IncrementFloat(_));
+        }
+        !self.writes()
     }
 
     /// Whether the operation may change its key.
@@ -34,21 +28,19 @@ impl Operation {
     pub fn can_add_data(&self) -> bool {
         match &self.kind {
             OperationKind::Put { .. }
-            | OperationKind::PutIfEqual { .. }
-            | OperationKind::GetAndSet { .. }
             | OperationKind::Increment(_)
-            | OperationKind::IncrementFloat(_)
-            | OperationKind::Append(_)
             | OperationKind::Overwrite { .. } => true,
+            OperationKind::WriteString(write) => matches!(
+                write,
+                StringWrite::GetAndSet { .. }
+                    | StringWrite::PutIfEqual { .. }
+                    | StringWrite::IncrementFloat(_)
+            ),
             OperationKind::WriteHash(write) => !matches!(write, HashWrite::Delete(_)),
             OperationKind::Lookup(_)
             | OperationKind::ReadHash(_)
             | OperationKind::Delete
-            | OperationKind::DeleteIfEqual(_)
-            | OperationKind::GetAndDelete
-            | OperationKind::GetAndExpire(_)
-            | OperationKind::Expire(..)
-            | OperationKind::Persist => false,
+            | OperationKind::Expire(..) => false,
         }
     }
 
@@ -57,7 +49,7 @@ impl Operation {
     pub fn batch_writes_max(&self) -> usize {
         let may_touch = matches!(
             self.kind,
-            OperationKind::Expire(..) | OperationKind::Persist | OperationKind::GetAndExpire(_)
+            OperationKind::Expire(..) | OperationKind::WriteString(StringWrite::GetAndExpire(_))
         );
         if may_touch { 2 } else { 1 }
     }
@@ -77,17 +69,7 @@ impl Operation {
     /// Whether this is a write that must fail on a hash. [`OperationKind::Increment`] fails anyway,
     /// because a hash is not a number.
     pub(crate) fn writes_string(&self) -> bool {
-        matches!(
-            self.kind,
-            OperationKind::GetAndSet { .. }
-                | OperationKind::PutIfEqual { .. }
-                | OperationKind::DeleteIfEqual(_)
-                | OperationKind::GetAndDelete
-                | OperationKind::Append(_)
-                | OperationKind::Overwrite { .. }
-                | OperationKind::GetAndExpire(_)
-                | OperationKind::IncrementFloat(_)
-        )
+        matches!(self.kind, OperationKind::WriteString(_) | OperationKind::Overwrite { .. })
     }
 
     /// Whether the operation is always a single write. Several such operations on one key can share

@@ -5,6 +5,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::call::Call;
+use crate::transaction::tests::Commands;
+use crate::transaction::{Round, Step, Transaction, Verdict};
 
 const START_MS: u64 = 1_700_000_000_000;
 
@@ -32,7 +34,7 @@ impl Store {
         record.filter(|record| record.head().is_live(self.state.clock_ms))
     }
 
-    /// Executes a command, and calls `between` after each of its reads.
+    /// Executes a command as a node does, and calls `between` after each of its reads.
     fn run_with(&mut self, line: &str, mut between: impl FnMut(&mut Self)) -> Reply {
         let words: Vec<Bytes> =
             line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
@@ -42,6 +44,12 @@ impl Store {
             Ok(other) => panic!("{other:?} is not a single-key command"),
             Err(reply) => return reply,
         };
+        if operation.writes_by_type() {
+            let steps = vec![Step { database: origin.database, words }];
+            let anchor = Some(operation.key);
+            return self.transact(&Transaction { anchor, steps, ..Default::default() }, between);
+        }
+
         let mut effect = operation.next(Event::Start, &self.context());
         loop {
             let event = match effect {
@@ -51,12 +59,6 @@ impl Store {
                     between(self);
                     Event::Read(record)
                 }
-                Effect::Replace(write, reply) => {
-                    match Event::of(self.rows.apply(&mut self.state, Command::Write(write))) {
-                        Some(Event::Written(_)) => return reply,
-                        _ => Event::Start,
-                    }
-                }
                 Effect::Write(writes) => {
                     let outcome = self.rows.apply(&mut self.state, command_of(writes));
                     Event::of(outcome).unwrap()
@@ -64,6 +66,27 @@ impl Store {
             };
             effect = operation.next(event, &self.context());
         }
+    }
+
+    /// Runs a transaction of one command until its batch commits.
+    fn transact(&mut self, transaction: &Transaction, mut between: impl FnMut(&mut Self)) -> Reply {
+        loop {
+            let (verdict, batch) = self.prepare(transaction);
+            let Verdict::Committed(mut replies) = verdict else { panic!("{verdict:?}") };
+            between(self);
+
+            let outcome = self.rows.apply(&mut self.state, Command::Batch(batch));
+            if matches!(Event::of(outcome), Some(Event::Written(_))) {
+                return replies.remove(0);
+            }
+        }
+    }
+
+    fn prepare(&self, transaction: &Transaction) -> (Verdict, Vec<Write>) {
+        let mut source = |key: &Bytes| Ok(self.read(key));
+        let mut round = Round::new(self.context(), &mut source);
+        let ran = round.run(transaction, &mut Commands, &|_| true).unwrap();
+        (ran.verdict, round.into_batch())
     }
 
     fn run(&mut self, line: &str) -> Reply {
@@ -114,6 +137,27 @@ fn values_are_stored_exchanged_and_removed() {
         type c -> string
         type d -> none
         strlen a -> 1
+        "#,
+    );
+}
+
+#[test]
+fn a_write_that_expects_a_value_changes_no_other_value() {
+    run_scenario(
+        &mut Store::new(),
+        r#"
+        set a 2 ifeq 1 -> nil
+        delifeq a 1 -> 0
+        set a 1 -> OK
+        set a 2 ifeq 3 -> nil
+        set a 2 ifeq 3 get -> "1"
+        set a 2 ifeq 1 ex 100 -> OK
+        set a 3 ifeq 2 get keepttl -> "2"
+        incrbyfloat a 0.5 -> "3.5"
+        ttl a -> 100
+        delifeq a 3 -> 0
+        delifeq a 3.5 -> 1
+        get a -> nil
         "#,
     );
 }

@@ -101,7 +101,8 @@ fn parse_expire(arguments: &Arguments<'_>, unit: Unit, since: i64) -> Parsed {
 }
 
 pub(super) fn persist(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::Persist)
+    let rule = ExpiryRule { if_has_expiry: true, ..ExpiryRule::default() };
+    on_key(arguments, OperationKind::Expire(Expiry::Never, rule))
 }
 
 fn lookup(arguments: &Arguments<'_>, is_absolute: bool, in_millis: bool) -> Parsed {

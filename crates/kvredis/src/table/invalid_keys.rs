@@ -3,10 +3,11 @@
 //! Redis allows such keys, so commands treat them as missing. Only a command that could create the
 //! key keeps it, and then fails when the key is validated.
 
-use kvcore::partition::{Condition, Limits, WriteResult};
+use kvcore::partition::{Condition, Limits};
 
 use crate::call::{Call, Combine, Control};
-use crate::operation::{Context, Effect, Event, Lookup, Operation, OperationKind};
+use crate::hash::HashWrite;
+use crate::operation::{Lookup, Operation, OperationKind, StringWrite};
 use crate::reply::Reply;
 
 /// Whether a stored key has a valid length.
@@ -57,18 +58,27 @@ pub(super) fn treat_as_missing(mut call: Call) -> Call {
 /// Returns the operation's reply for a missing key, or `None` if the operation would create the
 /// key.
 fn reply_if_missing(operation: &Operation) -> Option<Reply> {
-    // Nothing is written, so no value is allowed and the time does not matter.
-    let context = Context { now_ms: 0, value_bytes_max: 0 };
-    let mut event = Event::Start;
-    loop {
-        event = match operation.next(event, &context) {
-            Effect::Reply(reply) => return Some(reply).filter(|reply| !reply.is_error()),
-            Effect::Read => Event::Read(None),
-            Effect::Write(writes) if writes.iter().any(|it| it.condition == Condition::Present) => {
-                Event::Rejected(WriteResult::Absent)
-            }
-            Effect::Write(_) | Effect::Replace(..) => return None,
-        };
+    match &operation.kind {
+        OperationKind::Lookup(lookup) => Some(lookup.reply(None, 0)),
+        OperationKind::ReadHash(read) => read.execute(None).ok(),
+        OperationKind::Put { condition: Condition::Present, .. }
+        | OperationKind::WriteString(
+            StringWrite::GetAndSet { condition: Condition::Present, .. }
+            | StringWrite::GetAndDelete
+            | StringWrite::GetAndExpire(_)
+            | StringWrite::PutIfEqual { .. },
+        ) => Some(Reply::Null),
+        OperationKind::Delete
+        | OperationKind::Expire(..)
+        | OperationKind::WriteString(StringWrite::DeleteIfEqual(_))
+        | OperationKind::WriteHash(HashWrite::Delete(_)) => Some(Reply::Number(0)),
+        OperationKind::Overwrite { offset, part } => {
+            (offset.is_some() && part.is_empty()).then_some(Reply::Number(0))
+        }
+        OperationKind::Put { .. }
+        | OperationKind::Increment(_)
+        | OperationKind::WriteString(_)
+        | OperationKind::WriteHash(_) => None,
     }
 }
 

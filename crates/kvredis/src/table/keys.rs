@@ -5,7 +5,7 @@ use kvcore::partition::Condition;
 use super::expiry::{Unit, parse_expiry_option, parse_ttl};
 use super::{Arguments, syntax};
 use crate::call::{Call, Combine, MultiSet};
-use crate::operation::{Expiry, Lookup, Operation, OperationKind, ReplyFormat};
+use crate::operation::{Expiry, Lookup, Operation, OperationKind, ReplyFormat, StringWrite};
 use crate::reply::Reply;
 use crate::strings;
 
@@ -53,21 +53,21 @@ pub(super) fn del(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn getdel(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::GetAndDelete)
+    on_key(arguments, OperationKind::WriteString(StringWrite::GetAndDelete))
 }
 
 pub(super) fn delifeq(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::DeleteIfEqual(arguments.word(2)))
+    on_key(arguments, OperationKind::WriteString(StringWrite::DeleteIfEqual(arguments.word(2))))
 }
 
 pub(super) fn append(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::Append(arguments.word(2)))
+    on_key(arguments, OperationKind::Overwrite { offset: None, part: arguments.word(2) })
 }
 
 pub(super) fn setrange(arguments: &Arguments<'_>) -> Parsed {
     let offset = usize::try_from(arguments.number(2)?)
         .map_err(|_| Reply::error("offset is out of range"))?;
-    on_key(arguments, OperationKind::Overwrite { offset, part: arguments.word(3) })
+    on_key(arguments, OperationKind::Overwrite { offset: Some(offset), part: arguments.word(3) })
 }
 
 pub(super) fn incr(arguments: &Arguments<'_>) -> Parsed {
@@ -121,7 +121,10 @@ pub(super) fn getset(arguments: &Arguments<'_>) -> Parsed {
     let value = arguments.word(2);
     let expiry = Expiry::Never;
     let condition = Condition::Always;
-    on_key(arguments, OperationKind::GetAndSet { value, expiry, condition })
+    on_key(
+        arguments,
+        OperationKind::WriteString(StringWrite::GetAndSet { value, expiry, condition }),
+    )
 }
 
 /// `SET key value [NX | XX | IFEQ value] [GET] [EX seconds | PX millis | EXAT time | PXAT time | KEEPTTL]`
@@ -183,13 +186,22 @@ pub(super) fn set(arguments: &Arguments<'_>) -> Parsed {
         let value = arguments.word(2);
         return on_key(
             arguments,
-            OperationKind::PutIfEqual { value, expiry, expected, returns_value },
+            OperationKind::WriteString(StringWrite::PutIfEqual {
+                value,
+                expiry,
+                expected,
+                returns_value,
+            }),
         );
     }
     if returns_value {
         return on_key(
             arguments,
-            OperationKind::GetAndSet { value: arguments.word(2), expiry, condition },
+            OperationKind::WriteString(StringWrite::GetAndSet {
+                value: arguments.word(2),
+                expiry,
+                condition,
+            }),
         );
     }
     put(arguments, 2, expiry, condition, ReplyFormat::Status)
@@ -211,7 +223,7 @@ pub(super) fn getex(arguments: &Arguments<'_>) -> Parsed {
         }
         _ => return syntax(),
     };
-    on_key(arguments, OperationKind::GetAndExpire(expiry))
+    on_key(arguments, OperationKind::WriteString(StringWrite::GetAndExpire(expiry)))
 }
 
 pub(super) fn mset(arguments: &Arguments<'_>) -> Parsed {
@@ -230,5 +242,5 @@ fn multi_set(arguments: &Arguments<'_>, only_new: bool) -> Parsed {
 }
 
 pub(super) fn incrbyfloat(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::IncrementFloat(arguments.float(2)?))
+    on_key(arguments, OperationKind::WriteString(StringWrite::IncrementFloat(arguments.float(2)?)))
 }

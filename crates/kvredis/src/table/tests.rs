@@ -97,3 +97,15 @@ fn only_a_command_that_can_create_an_invalid_key_keeps_it() {
         assert_eq!(uses(line), 1, "{line}");
     }
 }
+
+#[test]
+fn a_command_treats_an_invalid_key_as_missing() {
+    let key = "k".repeat(5000);
+    let call = |line: &str| parse_line(&line.replace('K', &key)).unwrap();
+    for line in ["get K", "hget K f", "set K v xx get", "set K v ifeq w", "getex K persist"] {
+        assert_eq!(call(line), Call::Immediate(Reply::Null), "{line}");
+    }
+    for line in ["strlen K", "persist K", "delifeq K v", "setrange K 1 ", "hdel K f"] {
+        assert_eq!(call(line), Call::Immediate(Reply::Number(0)), "{line}");
+    }
+}

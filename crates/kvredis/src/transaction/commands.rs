@@ -11,7 +11,7 @@ use super::{Guard, QuotaCheck, Scope, Stop};
 use crate::call::{Call, Combine, CopyOrRename, Eval};
 use crate::database::Database;
 use crate::hash::is_hash;
-use crate::operation::{Effect, Event, Operation, wrong_type};
+use crate::operation::{Effect, Event, Operation, OperationKind, wrong_type};
 use crate::reply::Reply;
 use crate::script::{Ending, ErrorSource, Halt, Interpreter, no_script};
 use crate::table::{Origin, ParseError, is_valid_key, name_of, parse_in_script};
@@ -234,7 +234,16 @@ impl Executor<'_, '_> {
         if let Some(reply) = edit(self.workspace, operation)? {
             return Ok(reply);
         }
+
         let context = self.workspace.context();
+        if let OperationKind::WriteString(write) = &operation.kind {
+            let record = self.workspace.read(key)?;
+            return match operation.write_string(write, record.as_ref(), &context) {
+                Ok((writes, reply)) => Ok(self.write(writes)?.err().unwrap_or(reply)),
+                Err(error) => Ok(error),
+            };
+        }
+
         let mut event = Event::Start;
         loop {
             event = match operation.next(event, &context) {
@@ -244,10 +253,6 @@ impl Executor<'_, '_> {
                     Ok(event) => event,
                     Err(error) => return Ok(error),
                 },
-                // The workspace has no concurrent writers, so the condition holds.
-                Effect::Replace(write, reply) => {
-                    return Ok(self.write(vec![write])?.err().unwrap_or(reply));
-                }
             };
         }
     }

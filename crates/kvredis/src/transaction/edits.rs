@@ -2,14 +2,15 @@
 //! their cost does not depend on the size of the value.
 
 use bytes::Bytes;
-use kvcore::partition::{Action, Condition, Write};
+use kvcore::partition::{Action, Write};
 
 use super::Stop;
 use super::drafts::{Draft, Value};
 use super::workspace::Workspace;
 use crate::hash::Hash;
-use crate::operation::{Lookup, Operation, OperationKind, overwrite, range, wrong_type};
+use crate::operation::{Lookup, Operation, OperationKind, range, wrong_type};
 use crate::reply::Reply;
+use crate::strings;
 
 /// Executes an operation on a draft. Returns `None` if the operation must run on the key's record,
 /// which then has everything that the operation needs. The caller must already have rejected string
@@ -42,27 +43,21 @@ pub(super) fn edit(
         OperationKind::Lookup(Lookup::Range(first, last)) => {
             string.map(|string| Reply::Bulk(range(string, *first, *last)))
         }
-        OperationKind::Overwrite { offset: _, part } if part.is_empty() => {
-            string.map(|string| Reply::count(string.len()))
+        OperationKind::Overwrite { offset: Some(_), part } if part.is_empty() => {
+            Some(Reply::count(match string {
+                Some(string) => string.len(),
+                None => workspace.read(key)?.map_or(0, |record| record.value.len()),
+            }))
         }
         OperationKind::Overwrite { offset, part } => {
-            Some(on_string(workspace, key, Some(*offset), part)?)
+            Some(on_string(workspace, key, *offset, part)?)
         }
-        OperationKind::Append(part) => Some(on_string(workspace, key, None, part)?),
         OperationKind::Lookup(Lookup::Exists | Lookup::Type | Lookup::Expiry { .. })
         | OperationKind::Put { .. }
         | OperationKind::Delete
-        | OperationKind::Expire(_, _)
-        | OperationKind::Persist => None,
+        | OperationKind::Expire(_, _) => None,
         // These operations need the whole string. On a hash they fail without reading its value.
-        OperationKind::Lookup(_)
-        | OperationKind::PutIfEqual { .. }
-        | OperationKind::DeleteIfEqual(_)
-        | OperationKind::GetAndSet { .. }
-        | OperationKind::GetAndDelete
-        | OperationKind::Increment(_)
-        | OperationKind::IncrementFloat(_)
-        | OperationKind::GetAndExpire(_) => {
+        OperationKind::Lookup(_) | OperationKind::Increment(_) | OperationKind::WriteString(_) => {
             if string.is_some() {
                 workspace.close(key);
             }
@@ -95,14 +90,7 @@ fn on_hash(
         let is_changed = was_changed || has_changed;
         workspace.open(key, Draft { value: Value::Hash(hash), is_changed })?;
     } else if has_changed {
-        let action = Action::Delete;
-        let condition = Condition::Always;
-        workspace.write(vec![Write {
-            key: key.clone(),
-            action,
-            condition,
-            idempotency_key: None,
-        }])?;
+        workspace.write(vec![Write::unconditional(key.clone(), Action::Delete)])?;
     }
     Ok(reply)
 }
@@ -122,7 +110,7 @@ fn on_string(
         None => (record.map_or_else(Vec::new, |record| record.value.to_vec()), false),
     };
     let offset = offset.unwrap_or(string.len());
-    let written = overwrite(&mut string, offset, part, &workspace.context());
+    let written = overwrite(&mut string, offset, part, workspace.context().value_bytes_max);
     let length = string.len();
     let is_changed = was_changed || written.is_ok();
     if written.is_ok() {
@@ -133,4 +121,17 @@ fn on_string(
         workspace.open(key, Draft { value: Value::String(string), is_changed })?;
     }
     Ok(written.map_or_else(|error| error, |()| Reply::count(length)))
+}
+
+/// Writes `part` at `offset`, padding the value with zeros if necessary. An error leaves the value
+/// unchanged.
+fn overwrite(value: &mut Vec<u8>, offset: usize, part: &[u8], max: usize) -> Result<(), Reply> {
+    let end = offset.saturating_add(part.len());
+    let length = end.max(value.len());
+    if length > max {
+        return Err(Reply::error(strings::TOO_LONG));
+    }
+    value.resize(length, 0);
+    value[offset..end].copy_from_slice(part);
+    Ok(())
 }

@@ -10,7 +10,7 @@ use crate::script::{Ending, ErrorSource, Halt, Host, Script};
 
 /// Interprets a script as commands such as `incr,a;get,a`. It returns the last reply. `halt`
 /// exceeds a limit, `fail` is an error of its own, and `lack` uses a missing function.
-struct Commands;
+pub(crate) struct Commands;
 
 impl Interpreter for Commands {
     fn compile(&mut self, _: &Script) -> Result<(), Reply> {

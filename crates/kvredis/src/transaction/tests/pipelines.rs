@@ -71,7 +71,6 @@ fn run_alone(partition: &mut Partition, line: &str) -> (Vec<Reply>, Events) {
                 event
             }
             Effect::Reply(reply) => return (vec![reply], events),
-            Effect::Replace(..) => panic!("`{line}` runs as a transaction"),
         };
     }
 }
