@@ -23,22 +23,27 @@ pub enum Call {
     Keys(Vec<Operation>, Combine),
     /// `MSET` or `MSETNX`.
     MultiSet(MultiSet),
-    /// `SCAN`.
-    Scan(Scan),
-    /// `DBSIZE`.
-    DbSize,
-    /// `KEYS` with a pattern.
-    ListKeys(Bytes),
-    /// `FLUSHDB`.
-    FlushDatabase,
-    /// `FLUSHALL`.
-    FlushAll,
+    Keyspace(KeyspaceCall),
     CopyOrRename(CopyOrRename),
     Eval(Eval),
     /// A command on the script cache.
     Scripts(ScriptCall),
     /// A command that controls a transaction.
     Control(Control),
+}
+
+/// A command on all keys of a database.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyspaceCall {
+    Scan(Scan),
+    /// `KEYS` with a pattern.
+    List(Bytes),
+    /// `DBSIZE`.
+    Size,
+    /// `FLUSHDB` or `FLUSHALL`.
+    Flush {
+        is_all: bool,
+    },
 }
 
 /// `RENAME`, `RENAMENX` or `COPY`.
@@ -222,11 +227,7 @@ impl Call {
             Self::Control(Control::Watch(keys)) => keys.iter().map(used(true, false)).collect(),
             Self::Immediate(_)
             | Self::Session(_)
-            | Self::Scan(_)
-            | Self::DbSize
-            | Self::ListKeys(_)
-            | Self::FlushDatabase
-            | Self::FlushAll
+            | Self::Keyspace(_)
             | Self::Scripts(_)
             | Self::Control(_) => Vec::new(),
         }
@@ -254,11 +255,7 @@ impl Call {
             | Self::Keys(..)
             | Self::Immediate(_)
             | Self::Session(_)
-            | Self::Scan(_)
-            | Self::DbSize
-            | Self::ListKeys(_)
-            | Self::FlushDatabase
-            | Self::FlushAll
+            | Self::Keyspace(_)
             | Self::Eval(_)
             | Self::Scripts(_)
             | Self::Control(_) => Vec::new(),
@@ -290,18 +287,10 @@ impl Call {
             Self::Key(operation) => operation.writes(),
             Self::Keys(operations, _) => operations.iter().any(Operation::writes),
             Self::Eval(eval) => !eval.is_read_only,
-            Self::MultiSet(_)
-            | Self::CopyOrRename(_)
-            | Self::FlushDatabase
-            | Self::FlushAll
-            | Self::Control(Control::Exec) => true,
-            Self::Immediate(_)
-            | Self::Session(_)
-            | Self::Scan(_)
-            | Self::DbSize
-            | Self::ListKeys(_)
-            | Self::Scripts(_)
-            | Self::Control(_) => false,
+            Self::Keyspace(call) => matches!(call, KeyspaceCall::Flush { .. }),
+            Self::Control(control) => *control == Control::Exec,
+            Self::MultiSet(_) | Self::CopyOrRename(_) => true,
+            Self::Immediate(_) | Self::Session(_) | Self::Scripts(_) => false,
         }
     }
 

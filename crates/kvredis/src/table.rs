@@ -12,9 +12,11 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 
-use crate::call::Call;
+use crate::call::{Call, Control, KeyspaceCall, Session};
 use crate::database::Database;
+use crate::hash::{HashRead, HashWrite};
 use crate::number::{Float, integer};
+use crate::operation::{Lookup, Operation, OperationKind, StringWrite};
 use crate::reply::Reply;
 use crate::{rejection, strings};
 pub(crate) use invalid_keys::is_valid_key;
@@ -30,8 +32,10 @@ pub struct Row {
     flags: &'static str,
     /// The positions of the first and last key, and the step between keys.
     keys: [i64; 3],
-    parse: fn(&Arguments<'_>) -> Result<Call, Reply>,
+    parse: fn(&Arguments<'_>) -> Parsed,
 }
+
+type Parsed = Result<Call, Reply>;
 
 const NO_KEY: [i64; 3] = [0, 0, 0];
 const ONE_KEY: [i64; 3] = [1, 1, 1];
@@ -40,7 +44,7 @@ const TWO_KEYS: [i64; 3] = [1, 2, 1];
 const PAIRS: [i64; 3] = [1, -1, 2];
 
 macro_rules! rows {
-    ($($name:literal $arity:literal $flags:literal $keys:ident $parse:path;)+) => {
+    ($($name:literal $arity:literal $flags:literal $keys:ident $parse:expr;)+) => {
         /// All commands. The most frequent come first, because lookup is linear.
         const ROWS: &[Row] = &[$(Row {
             name: $name, arity: $arity, flags: $flags, keys: $keys, parse: $parse,
@@ -49,89 +53,90 @@ macro_rules! rows {
 }
 
 rows! {
-    "get" 2 "readonly fast" ONE_KEY keys::get;
+    "get" 2 "readonly fast" ONE_KEY |it| it.lookup(Lookup::Value);
     "set" -3 "write denyoom" ONE_KEY keys::set;
-    "incr" 2 "write denyoom fast" ONE_KEY keys::incr;
+    "incr" 2 "write denyoom fast" ONE_KEY |it| it.on_key(OperationKind::Increment(1));
     "mget" -2 "readonly fast" ALL_KEYS keys::mget;
     "del" -2 "write" ALL_KEYS keys::del;
     "exists" -2 "readonly fast" ALL_KEYS keys::exists;
     "expire" -3 "write fast" ONE_KEY expiry::expire;
-    "ttl" 2 "readonly fast" ONE_KEY expiry::ttl;
+    "ttl" 2 "readonly fast" ONE_KEY expiry::report;
     "append" 3 "write denyoom fast" ONE_KEY keys::append;
-    "decr" 2 "write denyoom fast" ONE_KEY keys::decr;
+    "decr" 2 "write denyoom fast" ONE_KEY |it| it.on_key(OperationKind::Increment(-1));
     "decrby" 3 "write denyoom fast" ONE_KEY keys::decrby;
-    "delifeq" 3 "write fast" ONE_KEY keys::delifeq;
-    "expireat" -3 "write fast" ONE_KEY expiry::expireat;
-    "expiretime" 2 "readonly fast" ONE_KEY expiry::expiretime;
-    "getdel" 2 "write fast" ONE_KEY keys::getdel;
+    "delifeq" 3 "write fast" ONE_KEY |it| it.write_string(StringWrite::DeleteIfEqual(it.word(2)));
+    "expireat" -3 "write fast" ONE_KEY expiry::expire;
+    "expiretime" 2 "readonly fast" ONE_KEY expiry::report;
+    "getdel" 2 "write fast" ONE_KEY |it| it.write_string(StringWrite::GetAndDelete);
     "getex" -2 "write fast" ONE_KEY keys::getex;
     "getrange" 4 "readonly" ONE_KEY keys::getrange;
     "getset" 3 "write denyoom fast" ONE_KEY keys::getset;
-    "incrby" 3 "write denyoom fast" ONE_KEY keys::incrby;
+    "incrby" 3 "write denyoom fast" ONE_KEY |it| it.on_key(OperationKind::Increment(it.number(2)?));
     "mset" -3 "write denyoom" PAIRS keys::mset;
-    "msetnx" -3 "write denyoom" PAIRS keys::msetnx;
+    "msetnx" -3 "write denyoom" PAIRS keys::mset;
     "persist" 2 "write fast" ONE_KEY expiry::persist;
-    "pexpire" -3 "write fast" ONE_KEY expiry::pexpire;
-    "pexpireat" -3 "write fast" ONE_KEY expiry::pexpireat;
-    "pexpiretime" 2 "readonly fast" ONE_KEY expiry::pexpiretime;
-    "psetex" 4 "write denyoom" ONE_KEY keys::psetex;
-    "pttl" 2 "readonly fast" ONE_KEY expiry::pttl;
+    "pexpire" -3 "write fast" ONE_KEY expiry::expire;
+    "pexpireat" -3 "write fast" ONE_KEY expiry::expire;
+    "pexpiretime" 2 "readonly fast" ONE_KEY expiry::report;
+    "psetex" 4 "write denyoom" ONE_KEY keys::setex;
+    "pttl" 2 "readonly fast" ONE_KEY expiry::report;
     "setex" 4 "write denyoom" ONE_KEY keys::setex;
     "setnx" 3 "write denyoom fast" ONE_KEY keys::setnx;
     "setrange" 4 "write denyoom" ONE_KEY keys::setrange;
-    "strlen" 2 "readonly fast" ONE_KEY keys::strlen;
+    "strlen" 2 "readonly fast" ONE_KEY |it| it.lookup(Lookup::Length);
     "substr" 4 "readonly" ONE_KEY keys::getrange;
     "touch" -2 "readonly fast" ALL_KEYS keys::exists;
-    "type" 2 "readonly fast" ONE_KEY keys::key_type;
+    "type" 2 "readonly fast" ONE_KEY |it| it.lookup(Lookup::Type);
     "unlink" -2 "write fast" ALL_KEYS keys::del;
     "scan" -2 "readonly" NO_KEY keyspace::scan;
-    "dbsize" 1 "readonly fast" NO_KEY keyspace::dbsize;
+    "dbsize" 1 "readonly fast" NO_KEY |_| Ok(Call::Keyspace(KeyspaceCall::Size));
     "keys" 2 "readonly" NO_KEY keyspace::keys;
-    "flushall" -1 "write" NO_KEY keyspace::flushall;
-    "flushdb" -1 "write" NO_KEY keyspace::flushdb;
+    "flushall" -1 "write" NO_KEY keyspace::flush;
+    "flushdb" -1 "write" NO_KEY keyspace::flush;
     "copy" -3 "write denyoom" TWO_KEYS keyspace::copy;
     "rename" 3 "write" TWO_KEYS keyspace::rename;
-    "renamenx" 3 "write fast" TWO_KEYS keyspace::renamenx;
+    "renamenx" 3 "write fast" TWO_KEYS keyspace::rename;
     "incrbyfloat" 3 "write denyoom fast" ONE_KEY keys::incrbyfloat;
     "eval" -3 "noscript stale movablekeys" NO_KEY transactions::eval;
     "eval_ro" -3 "readonly noscript stale movablekeys" NO_KEY transactions::eval;
     "evalsha" -3 "noscript stale movablekeys" NO_KEY transactions::eval;
     "evalsha_ro" -3 "readonly noscript stale movablekeys" NO_KEY transactions::eval;
     "script" -2 "noscript" NO_KEY transactions::script;
-    "multi" 1 "noscript loading stale fast" NO_KEY transactions::multi;
-    "exec" 1 "noscript loading stale" NO_KEY transactions::exec;
-    "discard" 1 "noscript loading stale fast" NO_KEY transactions::discard;
+    "multi" 1 "noscript loading stale fast" NO_KEY |_| Ok(Call::Control(Control::Multi));
+    "exec" 1 "noscript loading stale" NO_KEY |_| Ok(Call::Control(Control::Exec));
+    "discard" 1 "noscript loading stale fast" NO_KEY |_| Ok(Call::Control(Control::Discard));
     "watch" -2 "noscript loading stale fast" ALL_KEYS transactions::watch;
-    "unwatch" 1 "noscript loading stale fast" NO_KEY transactions::unwatch;
-    "hdel" -3 "write fast" ONE_KEY hashes::hdel;
-    "hexists" 3 "readonly fast" ONE_KEY hashes::hexists;
-    "hget" 3 "readonly fast" ONE_KEY hashes::hget;
-    "hgetall" 2 "readonly" ONE_KEY hashes::hgetall;
+    "unwatch" 1 "noscript loading stale fast" NO_KEY |_| Ok(Call::Control(Control::Unwatch));
+    "hdel" -3 "write fast" ONE_KEY |it| it.write_hash(HashWrite::Delete(it.words_from(2)));
+    "hexists" 3 "readonly fast" ONE_KEY |it| it.read_hash(HashRead::Exists(it.word(2)));
+    "hget" 3 "readonly fast" ONE_KEY |it| it.read_hash(HashRead::Get(it.word(2)));
+    "hgetall" 2 "readonly" ONE_KEY |it| it.read_hash(HashRead::All);
     "hincrby" 4 "write denyoom fast" ONE_KEY hashes::hincrby;
     "hincrbyfloat" 4 "write denyoom fast" ONE_KEY hashes::hincrbyfloat;
-    "hkeys" 2 "readonly" ONE_KEY hashes::hkeys;
-    "hlen" 2 "readonly fast" ONE_KEY hashes::hlen;
-    "hmget" -3 "readonly fast" ONE_KEY hashes::hmget;
-    "hmset" -4 "write denyoom fast" ONE_KEY hashes::hmset;
+    "hkeys" 2 "readonly" ONE_KEY |it| it.read_hash(HashRead::Fields);
+    "hlen" 2 "readonly fast" ONE_KEY |it| it.read_hash(HashRead::Length);
+    "hmget" -3 "readonly fast" ONE_KEY |it| it.read_hash(HashRead::GetMany(it.words_from(2)));
+    "hmset" -4 "write denyoom fast" ONE_KEY |it| it.write_hash(HashWrite::SetMany(it.pairs(2)?));
     "hrandfield" -2 "readonly" ONE_KEY hashes::hrandfield;
     "hscan" -3 "readonly" ONE_KEY hashes::hscan;
-    "hset" -4 "write denyoom fast" ONE_KEY hashes::hset;
+    "hset" -4 "write denyoom fast" ONE_KEY |it| it.write_hash(HashWrite::Set(it.pairs(2)?));
     "hsetnx" 4 "write denyoom fast" ONE_KEY hashes::hsetnx;
-    "hstrlen" 3 "readonly fast" ONE_KEY hashes::hstrlen;
-    "hvals" 2 "readonly" ONE_KEY hashes::hvals;
+    "hstrlen" 3 "readonly fast" ONE_KEY |it| it.read_hash(HashRead::ValueLength(it.word(2)));
+    "hvals" 2 "readonly" ONE_KEY |it| it.read_hash(HashRead::Values);
     "cluster" -2 "stale" NO_KEY session::cluster;
     "time" 1 "loading stale fast" NO_KEY session::time;
     "auth" -2 "noscript loading stale fast no_auth" NO_KEY session::auth;
     "client" -2 "noscript loading stale" NO_KEY session::client;
     "command" -1 "loading stale" NO_KEY session::command;
     "config" -2 "admin noscript loading stale" NO_KEY session::config;
-    "echo" 2 "loading stale fast" NO_KEY session::echo;
+    "echo" 2 "loading stale fast" NO_KEY |it| Ok(Call::Immediate(Reply::Bulk(it.word(1))));
     "hello" -1 "noscript loading stale fast no_auth" NO_KEY session::hello;
-    "info" -1 "loading stale" NO_KEY session::info;
+    "info" -1 "loading stale" NO_KEY |it| Ok(Call::Session(Session::Info(it.words_from(1))));
     "ping" -1 "fast" NO_KEY session::ping;
-    "quit" -1 "noscript loading stale fast no_auth" NO_KEY session::quit;
-    "readonly" 1 "loading stale fast" NO_KEY session::readonly;
-    "reset" 1 "noscript loading stale fast no_auth" NO_KEY session::reset;
+    "quit" -1 "noscript loading stale fast no_auth" NO_KEY |_| Ok(Call::Session(Session::Quit));
+    // Redis Cluster clients send this before they read from a replica. Every node serves every read.
+    "readonly" 1 "loading stale fast" NO_KEY |_| Ok(Call::Immediate(Reply::OK));
+    "reset" 1 "noscript loading stale fast no_auth" NO_KEY |_| Ok(Call::Session(Session::Reset));
     "select" 2 "loading stale fast" NO_KEY session::select;
 }
 
@@ -195,8 +200,25 @@ pub struct Origin {
 }
 
 impl Arguments<'_> {
-    fn key(&self) -> Bytes {
-        self.stored(&self.words[1])
+    /// Builds an operation on the request's first key.
+    fn on_key(&self, kind: OperationKind) -> Parsed {
+        Ok(Call::Key(Operation { key: self.stored(&self.words[1]), kind }))
+    }
+
+    fn lookup(&self, lookup: Lookup) -> Parsed {
+        self.on_key(OperationKind::Lookup(lookup))
+    }
+
+    fn write_string(&self, write: StringWrite) -> Parsed {
+        self.on_key(OperationKind::WriteString(write))
+    }
+
+    fn read_hash(&self, read: HashRead) -> Parsed {
+        self.on_key(OperationKind::ReadHash(read))
+    }
+
+    fn write_hash(&self, write: HashWrite) -> Parsed {
+        self.on_key(OperationKind::WriteHash(write))
     }
 
     fn stored(&self, key: &Bytes) -> Bytes {
@@ -204,13 +226,19 @@ impl Arguments<'_> {
     }
 
     /// Returns the words starting at position `from`, as pairs.
-    fn pairs(&self, from: usize) -> Result<impl Iterator<Item = (Bytes, Bytes)>, Reply> {
-        let (pairs, []) = self.words[from..].as_chunks() else { return Err(self.wrong_arity()) };
-        Ok(pairs.iter().map(|[one, other]| (one.clone(), other.clone())))
+    fn pairs(&self, from: usize) -> Result<Vec<(Bytes, Bytes)>, Reply> {
+        let (pairs, []) = self.words[from..].as_chunks() else {
+            return Err(wrong_arity(self.name));
+        };
+        Ok(pairs.iter().map(|[one, other]| (one.clone(), other.clone())).collect())
     }
 
     fn word(&self, position: usize) -> Bytes {
         self.words[position].clone()
+    }
+
+    fn words_from(&self, position: usize) -> Vec<Bytes> {
+        self.words[position..].to_vec()
     }
 
     fn number(&self, position: usize) -> Result<i64, Reply> {
@@ -225,11 +253,6 @@ impl Arguments<'_> {
     fn unsupported<T>(&self, error: Reply) -> Result<T, Reply> {
         self.is_unsupported.set(true);
         Err(error)
-    }
-
-    /// Returns the arity error, for argument counts that the table's arity cannot express.
-    fn wrong_arity(&self) -> Reply {
-        wrong_arity(self.name)
     }
 }
 
@@ -367,21 +390,12 @@ impl Row {
         let [first, last, step] = self.keys.map(Reply::Number);
         let name = Reply::text(self.name);
         let arity = Reply::Number(self.arity);
-        let nothing = || Reply::Array(Vec::new());
         let categories = Reply::Set(Vec::new());
-        let flags = Reply::Set(flags);
-        Reply::Array(vec![
-            name,
-            arity,
-            flags,
-            first,
-            last,
-            step,
-            categories,
-            nothing(),
-            nothing(),
-            nothing(),
-        ])
+        let mut fields = vec![name, arity, Reply::Set(flags), first, last, step, categories];
+
+        // No tips, key specifications or subcommands.
+        fields.extend(std::iter::repeat_n(Reply::Array(Vec::new()), 3));
+        Reply::Array(fields)
     }
 }
 

@@ -111,11 +111,7 @@ impl<'a> Commands<'a> {
                 Box::pin(self.transactions().run_one(call, step)).await
             }
             Call::Control(control) => Box::pin(self.control(control)).await,
-            Call::Scan(scan) => Box::pin(keyspace().scan(scan)).await,
-            Call::ListKeys(pattern) => Box::pin(keyspace().list_keys(pattern)).await,
-            Call::DbSize => Box::pin(keyspace().db_size()).await,
-            Call::FlushDatabase => Box::pin(keyspace().flush(false)).await,
-            Call::FlushAll => Box::pin(keyspace().flush(true)).await,
+            Call::Keyspace(call) => Box::pin(keyspace().execute(call)).await,
             Call::Session(_) | Call::Scripts(_) => Box::pin(self.execute_keyless(call)).await,
         }
     }

@@ -533,7 +533,7 @@ fn operation_of(call: &Result<Call, Reply>) -> RedisOperation {
     match call {
         Ok(call) if call.writes() => RedisOperation::Write,
         Ok(Call::Key(_) | Call::Keys(..) | Call::Eval(_)) => RedisOperation::Read,
-        Ok(Call::Scan(_) | Call::DbSize | Call::ListKeys(_)) => RedisOperation::Scan,
+        Ok(Call::Keyspace(_)) => RedisOperation::Scan,
         Ok(_) | Err(_) => RedisOperation::Other,
     }
 }

@@ -7,6 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use kvapi::claim::is_marker;
 use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX, ScanOrder};
 use kvcore::listing::KeyRange;
+use kvredis::call::KeyspaceCall;
 use kvredis::info::KeyCounts;
 use kvredis::operation::OperationKind;
 use kvredis::reply::REPLY_BYTES_MAX;
@@ -44,8 +45,16 @@ fn full_scan(pattern: Option<Bytes>) -> Scan {
 }
 
 impl Keyspace<'_> {
-    /// Executes `SCAN`.
-    pub async fn scan(&self, scan: Scan) -> Result<Reply, Reply> {
+    pub async fn execute(self, call: KeyspaceCall) -> Result<Reply, Reply> {
+        match call {
+            KeyspaceCall::Scan(scan) => self.scan(scan).await,
+            KeyspaceCall::List(pattern) => self.list_keys(pattern).await,
+            KeyspaceCall::Size => self.db_size().await,
+            KeyspaceCall::Flush { is_all } => self.flush(is_all).await,
+        }
+    }
+
+    async fn scan(&self, scan: Scan) -> Result<Reply, Reply> {
         let cursors = &self.server.cursors;
         let after = match scan.cursor {
             0 => None,
@@ -62,7 +71,7 @@ impl Keyspace<'_> {
     }
 
     /// Executes `KEYS`. Fails if too many keys match.
-    pub async fn list_keys(&self, pattern: Bytes) -> Result<Reply, Reply> {
+    async fn list_keys(&self, pattern: Bytes) -> Result<Reply, Reply> {
         let scan = full_scan(Some(pattern));
         let mut after = None;
         let mut found = Vec::new();
@@ -82,8 +91,7 @@ impl Keyspace<'_> {
         }
     }
 
-    /// Executes `DBSIZE`.
-    pub async fn db_size(&self) -> Result<Reply, Reply> {
+    async fn db_size(&self) -> Result<Reply, Reply> {
         let mut count = 0;
         let mut after = None;
         loop {
@@ -95,7 +103,7 @@ impl Keyspace<'_> {
     }
 
     /// Deletes the keys of this database, or of all databases. This is not atomic.
-    pub async fn flush(mut self, is_all: bool) -> Result<Reply, Reply> {
+    async fn flush(mut self, is_all: bool) -> Result<Reply, Reply> {
         if (is_all || self.database == Database::ZERO) && !self.server.options.allows_flush {
             return Err(Reply::unsupported(
                 "flushing database 0 also deletes the keys of HTTP clients; use FLUSHDB in a \

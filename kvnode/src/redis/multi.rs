@@ -130,13 +130,7 @@ impl Commands<'_> {
         kvredis::check(&queued.step.words)?;
         let mut database = queued.step.database;
         match &queued.call {
-            Ok(
-                Call::Scan(_)
-                | Call::DbSize
-                | Call::ListKeys(_)
-                | Call::FlushDatabase
-                | Call::FlushAll,
-            ) => {
+            Ok(Call::Keyspace(_)) => {
                 return Err(Reply::unsupported("a transaction cannot list or flush a database"));
             }
             Ok(Call::Session(Session::Select(selected))) => {

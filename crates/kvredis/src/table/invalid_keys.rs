@@ -45,11 +45,7 @@ pub(super) fn treat_as_missing(mut call: Call) -> Call {
         | Call::MultiSet(_)
         | Call::Immediate(_)
         | Call::Session(_)
-        | Call::Scan(_)
-        | Call::DbSize
-        | Call::ListKeys(_)
-        | Call::FlushDatabase
-        | Call::FlushAll
+        | Call::Keyspace(_)
         | Call::Scripts(_) => None,
     };
     reply.map_or(call, Call::Immediate)

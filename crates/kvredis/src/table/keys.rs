@@ -1,43 +1,22 @@
 //! Parses string commands and generic key commands.
 
+use bytes::Bytes;
 use kvcore::partition::Condition;
 
-use super::expiry::{Unit, parse_expiry_option, parse_ttl};
-use super::{Arguments, syntax};
+use super::expiry::parse_expiry;
+use super::{Arguments, Parsed, syntax};
 use crate::call::{Call, Combine, MultiSet};
 use crate::operation::{Expiry, Lookup, Operation, OperationKind, ReplyFormat, StringWrite};
 use crate::reply::Reply;
 use crate::strings;
-
-type Parsed = Result<Call, Reply>;
-
-/// Builds an operation on the request's first key.
-pub(super) fn on_key(arguments: &Arguments<'_>, kind: OperationKind) -> Parsed {
-    Ok(Call::Key(Operation { key: arguments.key(), kind }))
-}
 
 fn on_all(arguments: &Arguments<'_>, kind: OperationKind, combine: Combine) -> Parsed {
     let keys = arguments.words[1..].iter().map(|key| arguments.stored(key));
     Ok(Call::Keys(keys.map(|key| Operation { key, kind: kind.clone() }).collect(), combine))
 }
 
-pub(super) fn get(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::Lookup(Lookup::Value))
-}
-
-pub(super) fn strlen(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::Lookup(Lookup::Length))
-}
-
-pub(super) fn key_type(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::Lookup(Lookup::Type))
-}
-
 pub(super) fn getrange(arguments: &Arguments<'_>) -> Parsed {
-    on_key(
-        arguments,
-        OperationKind::Lookup(Lookup::Range(arguments.number(2)?, arguments.number(3)?)),
-    )
+    arguments.lookup(Lookup::Range(arguments.number(2)?, arguments.number(3)?))
 }
 
 pub(super) fn mget(arguments: &Arguments<'_>) -> Parsed {
@@ -52,79 +31,46 @@ pub(super) fn del(arguments: &Arguments<'_>) -> Parsed {
     on_all(arguments, OperationKind::Delete, Combine::Sum)
 }
 
-pub(super) fn getdel(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::WriteString(StringWrite::GetAndDelete))
-}
-
-pub(super) fn delifeq(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::WriteString(StringWrite::DeleteIfEqual(arguments.word(2))))
-}
-
 pub(super) fn append(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::Overwrite { offset: None, part: arguments.word(2) })
+    arguments.on_key(OperationKind::Overwrite { offset: None, part: arguments.word(2) })
 }
 
 pub(super) fn setrange(arguments: &Arguments<'_>) -> Parsed {
     let offset = usize::try_from(arguments.number(2)?)
         .map_err(|_| Reply::error("offset is out of range"))?;
-    on_key(arguments, OperationKind::Overwrite { offset: Some(offset), part: arguments.word(3) })
-}
-
-pub(super) fn incr(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::Increment(1))
-}
-
-pub(super) fn decr(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::Increment(-1))
-}
-
-pub(super) fn incrby(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::Increment(arguments.number(2)?))
+    arguments.on_key(OperationKind::Overwrite { offset: Some(offset), part: arguments.word(3) })
 }
 
 pub(super) fn decrby(arguments: &Arguments<'_>) -> Parsed {
     let by = arguments.number(2)?.checked_neg();
-    on_key(
-        arguments,
-        OperationKind::Increment(by.ok_or_else(|| Reply::error("decrement would overflow"))?),
-    )
-}
-
-fn put(
-    arguments: &Arguments<'_>,
-    value: usize,
-    expiry: Expiry,
-    condition: Condition,
-    reply_format: ReplyFormat,
-) -> Parsed {
-    on_key(
-        arguments,
-        OperationKind::Put { value: arguments.word(value), expiry, condition, reply_format },
-    )
+    let by = by.ok_or_else(|| Reply::error("decrement would overflow"))?;
+    arguments.on_key(OperationKind::Increment(by))
 }
 
 pub(super) fn setnx(arguments: &Arguments<'_>) -> Parsed {
-    put(arguments, 2, Expiry::Never, Condition::Absent, ReplyFormat::Flag)
+    arguments.on_key(OperationKind::Put {
+        value: arguments.word(2),
+        expiry: Expiry::Never,
+        condition: Condition::Absent,
+        reply_format: ReplyFormat::Flag,
+    })
 }
 
+/// `SETEX` or `PSETEX`.
 pub(super) fn setex(arguments: &Arguments<'_>) -> Parsed {
-    let expiry = parse_ttl(arguments, &arguments.words[2], Unit::Seconds)?;
-    put(arguments, 3, expiry, Condition::Always, ReplyFormat::Status)
+    let expiry = parse_expiry(arguments, arguments.name.as_bytes(), &arguments.words[2])?;
+    arguments.on_key(put(arguments.word(3), expiry, Condition::Always))
 }
 
-pub(super) fn psetex(arguments: &Arguments<'_>) -> Parsed {
-    let expiry = parse_ttl(arguments, &arguments.words[2], Unit::Millis)?;
-    put(arguments, 3, expiry, Condition::Always, ReplyFormat::Status)
+fn put(value: Bytes, expiry: Expiry, condition: Condition) -> OperationKind {
+    OperationKind::Put { value, expiry, condition, reply_format: ReplyFormat::Status }
 }
 
 pub(super) fn getset(arguments: &Arguments<'_>) -> Parsed {
     let value = arguments.word(2);
     let expiry = Expiry::Never;
     let condition = Condition::Always;
-    on_key(
-        arguments,
-        OperationKind::WriteString(StringWrite::GetAndSet { value, expiry, condition }),
-    )
+    arguments.write_string(StringWrite::GetAndSet { value, expiry, condition })
 }
 
 /// `SET key value [NX | XX | IFEQ value] [GET] [EX seconds | PX millis | EXAT time | PXAT time | KEEPTTL]`
@@ -177,40 +123,24 @@ pub(super) fn set(arguments: &Arguments<'_>) -> Parsed {
     let expiry = match expiry {
         None => Expiry::Never,
         Some((_, None)) => Expiry::Kept,
-        Some((word, Some(position))) => {
-            parse_expiry_option(arguments, &word, &arguments.words[position])?
-        }
+        Some((word, Some(position))) => parse_expiry(arguments, &word, &arguments.words[position])?,
     };
 
+    let value = arguments.word(2);
     if let Some(expected) = expected {
-        let value = arguments.word(2);
-        return on_key(
-            arguments,
-            OperationKind::WriteString(StringWrite::PutIfEqual {
-                value,
-                expiry,
-                expected,
-                returns_value,
-            }),
-        );
+        let write = StringWrite::PutIfEqual { value, expiry, expected, returns_value };
+        return arguments.write_string(write);
     }
     if returns_value {
-        return on_key(
-            arguments,
-            OperationKind::WriteString(StringWrite::GetAndSet {
-                value: arguments.word(2),
-                expiry,
-                condition,
-            }),
-        );
+        return arguments.write_string(StringWrite::GetAndSet { value, expiry, condition });
     }
-    put(arguments, 2, expiry, condition, ReplyFormat::Status)
+    arguments.on_key(put(value, expiry, condition))
 }
 
 /// `GETEX key [EX seconds | PX millis | EXAT time | PXAT time | PERSIST]`
 pub(super) fn getex(arguments: &Arguments<'_>) -> Parsed {
     let options = &arguments.words[2..];
-    let Some(option) = options.first() else { return get(arguments) };
+    let Some(option) = options.first() else { return arguments.lookup(Lookup::Value) };
     let option = option.to_ascii_lowercase();
     // An option can be repeated, and its last value wins.
     let repeats = |length: usize| {
@@ -219,28 +149,22 @@ pub(super) fn getex(arguments: &Arguments<'_>) -> Parsed {
     let expiry = match &option[..] {
         b"persist" if repeats(1) => Expiry::Never,
         b"ex" | b"px" | b"exat" | b"pxat" if repeats(2) => {
-            parse_expiry_option(arguments, &option, &options[options.len() - 1])?
+            parse_expiry(arguments, &option, &options[options.len() - 1])?
         }
         _ => return syntax(),
     };
-    on_key(arguments, OperationKind::WriteString(StringWrite::GetAndExpire(expiry)))
+    arguments.write_string(StringWrite::GetAndExpire(expiry))
 }
 
+/// `MSET` or `MSETNX`.
 pub(super) fn mset(arguments: &Arguments<'_>) -> Parsed {
-    multi_set(arguments, false)
-}
-
-pub(super) fn msetnx(arguments: &Arguments<'_>) -> Parsed {
-    multi_set(arguments, true)
-}
-
-fn multi_set(arguments: &Arguments<'_>, only_new: bool) -> Parsed {
-    let pairs = arguments.pairs(1)?.map(|(key, value)| (arguments.stored(&key), value));
+    let only_new = arguments.name == "msetnx";
+    let pairs = arguments.pairs(1)?.into_iter().map(|(key, value)| (arguments.stored(&key), value));
     // If a key is repeated, its last value wins.
     let pairs: std::collections::BTreeMap<_, _> = pairs.collect();
     Ok(Call::MultiSet(MultiSet { pairs: pairs.into_iter().collect(), only_new }))
 }
 
 pub(super) fn incrbyfloat(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, OperationKind::WriteString(StringWrite::IncrementFloat(arguments.float(2)?)))
+    arguments.write_string(StringWrite::IncrementFloat(arguments.float(2)?))
 }

@@ -2,15 +2,13 @@
 
 use bytes::Bytes;
 
-use super::{Arguments, database, number, syntax};
-use crate::call::{Call, CopyOrRename, Scan};
+use super::{Arguments, Parsed, database, number, syntax};
+use crate::call::{Call, CopyOrRename, KeyspaceCall, Scan};
 use crate::reply::Reply;
-
-type Parsed = Result<Call, Reply>;
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 pub(super) fn scan(arguments: &Arguments<'_>) -> Parsed {
-    scan_options(arguments, 1).map(|options| Call::Scan(options.scan))
+    scan_options(arguments, 1).map(|options| Call::Keyspace(KeyspaceCall::Scan(options.scan)))
 }
 
 pub(super) struct ScanOptions {
@@ -67,19 +65,13 @@ fn pattern(word: &Bytes) -> Result<Bytes, Reply> {
 }
 
 pub(super) fn keys(arguments: &Arguments<'_>) -> Parsed {
-    pattern(&arguments.words[1]).map(Call::ListKeys)
+    pattern(&arguments.words[1]).map(|pattern| Call::Keyspace(KeyspaceCall::List(pattern)))
 }
 
-pub(super) fn dbsize(_: &Arguments<'_>) -> Parsed {
-    Ok(Call::DbSize)
-}
-
-pub(super) fn flushdb(arguments: &Arguments<'_>) -> Parsed {
-    flush_mode(&arguments.words[1..]).map(|()| Call::FlushDatabase)
-}
-
-pub(super) fn flushall(arguments: &Arguments<'_>) -> Parsed {
-    flush_mode(&arguments.words[1..]).map(|()| Call::FlushAll)
+/// `FLUSHDB` or `FLUSHALL`.
+pub(super) fn flush(arguments: &Arguments<'_>) -> Parsed {
+    flush_mode(&arguments.words[1..])?;
+    Ok(Call::Keyspace(KeyspaceCall::Flush { is_all: arguments.name == "flushall" }))
 }
 
 /// Accepts `SYNC` and `ASYNC`. In both modes, the reply waits for the flush.
@@ -91,18 +83,14 @@ pub(super) fn flush_mode(words: &[Bytes]) -> Result<(), Reply> {
     }
 }
 
-fn copy_or_rename(arguments: &Arguments<'_>, is_rename: bool, replaces: bool) -> Parsed {
-    let from = arguments.key();
-    let to = arguments.stored(&arguments.words[2]);
-    Ok(Call::CopyOrRename(CopyOrRename { from, to, is_rename, replaces }))
-}
-
+/// `RENAME` or `RENAMENX`.
 pub(super) fn rename(arguments: &Arguments<'_>) -> Parsed {
-    copy_or_rename(arguments, true, true)
+    copy_or_rename(arguments, true, arguments.name == "rename")
 }
 
-pub(super) fn renamenx(arguments: &Arguments<'_>) -> Parsed {
-    copy_or_rename(arguments, true, false)
+fn copy_or_rename(arguments: &Arguments<'_>, is_rename: bool, replaces: bool) -> Parsed {
+    let [from, to] = [1, 2].map(|position| arguments.stored(&arguments.words[position]));
+    Ok(Call::CopyOrRename(CopyOrRename { from, to, is_rename, replaces }))
 }
 
 /// `COPY source destination [DB database] [REPLACE]`

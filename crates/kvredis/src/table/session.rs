@@ -2,12 +2,10 @@
 
 use bytes::Bytes;
 
-use super::{Arguments, ROWS, Row, database, matches_arity, row, syntax};
+use super::{Arguments, Parsed, ROWS, Row, database, matches_arity, row, syntax, wrong_arity};
 use crate::call::{Call, ClusterQuery, Session};
 use crate::number::integer;
 use crate::reply::{Protocol, Reply};
-
-type Parsed = Result<Call, Reply>;
 
 fn immediate(reply: Reply) -> Parsed {
     Ok(Call::Immediate(reply))
@@ -21,12 +19,8 @@ pub(super) fn ping(arguments: &Arguments<'_>) -> Parsed {
     match arguments.words {
         [_] => immediate(Reply::status("PONG")),
         [_, text] => immediate(Reply::Bulk(text.clone())),
-        _ => Err(arguments.wrong_arity()),
+        _ => Err(wrong_arity(arguments.name)),
     }
-}
-
-pub(super) fn echo(arguments: &Arguments<'_>) -> Parsed {
-    immediate(Reply::Bulk(arguments.word(1)))
 }
 
 pub(super) fn select(arguments: &Arguments<'_>) -> Parsed {
@@ -49,20 +43,6 @@ pub(super) fn cluster(arguments: &Arguments<'_>) -> Parsed {
     }))
 }
 
-/// Redis Cluster clients send `READONLY` before they read from a replica. It is a no-op here,
-/// because every node serves every read.
-pub(super) fn readonly(_: &Arguments<'_>) -> Parsed {
-    immediate(Reply::OK)
-}
-
-pub(super) fn reset(_: &Arguments<'_>) -> Parsed {
-    session_call(Session::Reset)
-}
-
-pub(super) fn quit(_: &Arguments<'_>) -> Parsed {
-    session_call(Session::Quit)
-}
-
 pub(super) fn auth(arguments: &Arguments<'_>) -> Parsed {
     let (user, password) = match arguments.words {
         [_, password] => (None, password),
@@ -74,19 +54,14 @@ pub(super) fn auth(arguments: &Arguments<'_>) -> Parsed {
 
 /// `HELLO [version [AUTH user password] [SETNAME name]]`
 pub(super) fn hello(arguments: &Arguments<'_>) -> Parsed {
-    let protocol = match arguments.words.get(1) {
+    let protocol = match arguments.words.get(1).map(|word| integer(word)) {
         None => None,
-        Some(word) => Some(match integer(word) {
-            Some(2) => Protocol::Resp2,
-            Some(3) => Protocol::Resp3,
-            Some(_) => {
-                return Err(Reply::Error("NOPROTO unsupported protocol version".to_owned()));
-            }
-            None => {
-                let text = "Protocol version is not an integer or out of range";
-                return Err(Reply::error(text));
-            }
-        }),
+        Some(Some(2)) => Some(Protocol::Resp2),
+        Some(Some(3)) => Some(Protocol::Resp3),
+        Some(Some(_)) => return Err(Reply::Error("NOPROTO unsupported protocol version".into())),
+        Some(None) => {
+            return Err(Reply::error("Protocol version is not an integer or out of range"));
+        }
     };
 
     let mut credentials = None;
@@ -142,23 +117,15 @@ pub(super) fn client(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn config(arguments: &Arguments<'_>) -> Parsed {
-    session_call(Session::ConfigGet(arguments.words[2..].to_vec()))
-}
-
-pub(super) fn info(arguments: &Arguments<'_>) -> Parsed {
-    session_call(Session::Info(arguments.words[1..].to_vec()))
+    session_call(Session::ConfigGet(arguments.words_from(2)))
 }
 
 pub(super) fn command(arguments: &Arguments<'_>) -> Parsed {
-    let all = || ROWS.iter().map(Row::describe).collect();
-    if arguments.words.len() == 1 {
-        return immediate(Reply::Array(all()));
-    }
-    immediate(match (arguments.subcommand, &arguments.words[2..]) {
+    immediate(match (arguments.subcommand, arguments.words.get(2..).unwrap_or_default()) {
         ("count", _) => Reply::count(ROWS.len()),
         ("list", _) => Reply::Array(ROWS.iter().map(|row| Reply::text(row.name)).collect()),
         ("getkeys", words) => keys_of(words)?,
-        (_, []) => Reply::Array(all()),
+        (_, []) => Reply::Array(ROWS.iter().map(Row::describe).collect()),
         (_, names) => {
             let describe = |name: &Bytes| row(name).map_or(Reply::Null, Row::describe);
             Reply::Array(names.iter().map(describe).collect())

@@ -1,6 +1,7 @@
 use bytes::Bytes;
 
 use crate::call::Call;
+use crate::operation::{Expiry, OperationKind};
 use crate::reply::Reply;
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -64,6 +65,28 @@ fn errors_match_redis() {
 fn expiry_times_far_in_the_future_or_past_are_accepted() {
     for line in ["pexpireat a 9223372036854770000", "pexpireat a -9223372036854770000"] {
         assert!(parse_line(line).is_ok(), "{line}");
+    }
+}
+
+#[test]
+fn the_name_of_a_command_or_option_gives_the_unit_and_the_origin_of_its_time() {
+    let after = |millis: u64| Expiry::FromTtl((NOW_MS + millis).cast_signed());
+    let cases = [
+        (["expire a 7", "setex a 7 v", "set a v EX 7"], after(7000)),
+        (["pexpire a 7", "psetex a 7 v", "set a v PX 7"], after(7)),
+        (["expireat a 7", "EXPIREAT a 7 nx", "set a v EXAT 7"], Expiry::Absolute(7000)),
+        (["pexpireat a 7", "PEXPIREAT a 7 nx", "set a v PXAT 7"], Expiry::Absolute(7)),
+    ];
+    for (lines, expected) in cases {
+        for line in lines {
+            let Ok(Call::Key(operation)) = parse_line(line) else { panic!("{line}") };
+            let (OperationKind::Expire(expiry, _) | OperationKind::Put { expiry, .. }) =
+                operation.kind
+            else {
+                panic!("{line}")
+            };
+            assert_eq!(expiry, expected, "{line}");
+        }
     }
 }
 

@@ -1,28 +1,10 @@
 //! Parses transaction and script commands.
 
-use super::Arguments;
 use super::keyspace::flush_mode;
+use super::{Arguments, Parsed};
 use crate::call::{Call, Control, Eval, ScriptCall};
 use crate::reply::Reply;
 use crate::script::{Script, ScriptId, no_script};
-
-type Parsed = Result<Call, Reply>;
-
-pub(super) fn multi(_: &Arguments<'_>) -> Parsed {
-    Ok(Call::Control(Control::Multi))
-}
-
-pub(super) fn exec(_: &Arguments<'_>) -> Parsed {
-    Ok(Call::Control(Control::Exec))
-}
-
-pub(super) fn discard(_: &Arguments<'_>) -> Parsed {
-    Ok(Call::Control(Control::Discard))
-}
-
-pub(super) fn unwatch(_: &Arguments<'_>) -> Parsed {
-    Ok(Call::Control(Control::Unwatch))
-}
 
 pub(super) fn watch(arguments: &Arguments<'_>) -> Parsed {
     let keys = arguments.words[1..].iter().map(|key| arguments.stored(key));

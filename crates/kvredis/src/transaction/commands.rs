@@ -215,11 +215,7 @@ impl Executor<'_, '_> {
             }
             Call::CopyOrRename(copy_or_rename) => self.copy_or_rename(copy_or_rename),
             Call::Session(_)
-            | Call::Scan(_)
-            | Call::DbSize
-            | Call::ListKeys(_)
-            | Call::FlushDatabase
-            | Call::FlushAll
+            | Call::Keyspace(_)
             | Call::Eval(_)
             | Call::Scripts(_)
             | Call::Control(_) => Ok(Reply::error("This Redis command is not allowed from script")),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvapi::scan::PAGE_KEYS_MAX;
 use kvcore::Overload;
-use kvredis::call::Control;
+use kvredis::call::{Control, KeyspaceCall};
 use kvredis::{Call, Reply};
 use tokio::time::{timeout, timeout_at};
 
@@ -49,10 +49,10 @@ impl Connection {
                 }
                 cost(Kind::Transaction, keys)
             }
-            Call::Scan(scan) => Cost::of_listing(scan.count.min(PAGE_KEYS_MAX), 1),
-            Call::DbSize | Call::ListKeys(_) | Call::FlushDatabase | Call::FlushAll => {
-                Cost::of_listing(PAGE_KEYS_MAX, 1)
+            Call::Keyspace(KeyspaceCall::Scan(scan)) => {
+                Cost::of_listing(scan.count.min(PAGE_KEYS_MAX), 1)
             }
+            Call::Keyspace(_) => Cost::of_listing(PAGE_KEYS_MAX, 1),
         };
         Some(cost)
     }
