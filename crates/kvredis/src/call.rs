@@ -1,12 +1,14 @@
 //! Parsed commands.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
-use kvcore::partition::{Action, Condition, Lifetime, Write, WriteOutcome};
+use kvcore::partition::{Action, Condition, Lifetime, Write};
 use placement::share_tag;
 
 use crate::access::KeyUse;
 use crate::database::Database;
-use crate::operation::{Event, Operation};
+use crate::operation::{Event, Operation, unexpected_result};
 use crate::reply::{Protocol, Reply};
 use crate::script::{Script, ScriptId};
 
@@ -167,7 +169,7 @@ pub enum Session {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MultiSet {
     /// The keys and their values. If the request repeats a key, its last value wins.
-    pub pairs: Vec<(Bytes, Bytes)>,
+    pub pairs: BTreeMap<Bytes, Bytes>,
     /// Whether all keys must be absent.
     pub only_new: bool,
 }
@@ -186,12 +188,12 @@ impl MultiSet {
 
     /// Converts the outcome of the batch to the command's reply.
     #[must_use]
-    pub fn reply(only_new: bool, outcome: WriteOutcome) -> Reply {
-        match Event::of(outcome) {
+    pub fn reply(only_new: bool, event: Option<Event>) -> Reply {
+        match event {
             Some(Event::Written(_)) if only_new => Reply::flag(true),
             Some(Event::Written(_)) => Reply::OK,
             Some(Event::Rejected(_)) if only_new => Reply::flag(false),
-            _ => Reply::error("unexpected result for this command"),
+            _ => unexpected_result(),
         }
     }
 }
@@ -217,9 +219,7 @@ impl Call {
         match self {
             Self::Key(operation) => vec![operation.key_use()],
             Self::Keys(operations, _) => operations.iter().map(Operation::key_use).collect(),
-            Self::MultiSet(it) => {
-                it.pairs.iter().map(|(key, _)| key).map(used(false, true)).collect()
-            }
+            Self::MultiSet(it) => it.pairs.keys().map(used(false, true)).collect(),
             Self::CopyOrRename(it) => {
                 vec![used(true, it.is_rename)(&it.from), used(false, true)(&it.to)]
             }
@@ -247,9 +247,7 @@ impl Call {
     pub(crate) fn enlarged_keys(&self) -> Vec<Bytes> {
         match self {
             Self::Key(operation) if operation.can_add_data() => vec![operation.key.clone()],
-            Self::MultiSet(multi_set) => {
-                multi_set.pairs.iter().map(|(key, _)| key.clone()).collect()
-            }
+            Self::MultiSet(multi_set) => multi_set.pairs.keys().cloned().collect(),
             Self::CopyOrRename(copy_or_rename) => vec![copy_or_rename.to.clone()],
             Self::Key(_)
             | Self::Keys(..)

@@ -31,6 +31,11 @@ impl CrossTag {
         Reply::Error(strings::CROSS_SLOT.to_owned())
     }
 
+    /// Returns a value that the keys of one atomic part share.
+    pub(crate) fn group_of(self, key: &Bytes) -> Bytes {
+        if self == Self::Atomic { Bytes::new() } else { tag_of(key) }
+    }
+
     /// Checks that the setting allows a split, for keys that cannot change atomically.
     ///
     /// # Errors

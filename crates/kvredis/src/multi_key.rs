@@ -1,12 +1,14 @@
 //! Splits multi-key commands, such as `MGET` and `DEL`, into atomic parts.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use kvcore::partition::{Action, Limits, Write, WriteResult};
-use placement::key_tag;
 
 use crate::multi::CrossTag;
 use crate::operation::{Lookup, Operation, OperationKind};
 use crate::reply::Reply;
+use crate::table::is_valid_key;
 
 /// The maximum [size](Write::size) of the writes in an atomic part, as for an atomic batch over HTTP.
 pub(crate) const WRITE_BYTES_MAX: usize = 4 << 20;
@@ -53,41 +55,66 @@ pub fn split(
     cross_tag: CrossTag,
     keys_max: usize,
 ) -> Result<Vec<Part>, Reply> {
-    let group_of: fn(&[u8]) -> &[u8] = match cross_tag {
-        CrossTag::Atomic => |_| &[],
-        CrossTag::Reject | CrossTag::Split => |key| key_tag(key).unwrap_or(key),
-    };
+    let is_delete = operations.iter().any(Operation::writes);
     let mut parts = Vec::new();
-    let mut sorted = Vec::with_capacity(operations.len());
+    let mut by_key = BTreeMap::<&Bytes, Vec<usize>>::new();
     for (position, operation) in operations.iter().enumerate() {
-        let key = &operation.key[..];
-        match can_share_part(operation) {
-            true => sorted.push((group_of(key), key, position)),
-            false => parts.push(Part::of(operations, vec![vec![position]])),
+        if !can_share_part(operation) {
+            parts.push(vec![vec![position]]);
+            continue;
+        }
+        let positions = by_key.entry(&operation.key).or_default();
+        if positions.is_empty() || !is_delete {
+            positions.push(position);
         }
     }
-    sorted.sort_unstable();
-    for group in sorted.chunk_by(|left, right| left.0 == right.0) {
-        let is_delete = operations[group[0].2].kind == OperationKind::Delete;
-        let repeats_max = if is_delete { 1 } else { usize::MAX };
-        let distinct = group.chunk_by(|left, right| left.1 == right.1);
-        let positions: Vec<Vec<usize>> =
-            distinct.map(|same| same.iter().take(repeats_max).map(|it| it.2).collect()).collect();
 
-        let size = |positions: &Vec<usize>| delete(operations[positions[0]].key.clone()).size();
-        let written = if is_delete { positions.iter().map(size).sum() } else { 0 };
-        let part_keys_max = match check_write_limits(positions.len(), written, keys_max) {
-            Ok(()) => keys_max,
-            // This many of the longest keys fit in a write.
-            Err(_) if cross_tag == CrossTag::Split => Limits::BATCH_MAX.min(keys_max),
-            Err(excess) => return Err(excess.reply()),
-        };
-        let mut rest = positions.into_iter().peekable();
-        while rest.peek().is_some() {
-            parts.push(Part::of(operations, rest.by_ref().take(part_keys_max).collect()));
+    let written = |key: &Bytes| if is_delete { delete(key.clone()).size() } else { 0 };
+    let items = by_key.into_iter().map(|(key, it)| (cross_tag.group_of(key), written(key), it));
+    parts.extend(into_parts(items, cross_tag, keys_max).map_err(Excess::reply)?);
+    Ok(parts.into_iter().map(|positions| Part::of(operations, positions)).collect())
+}
+
+/// Collects one item for each key into atomic parts. An item comes with its [group](CrossTag::group_of)
+/// and the bytes that it writes.
+pub(crate) fn into_parts<T>(
+    items: impl Iterator<Item = (Bytes, usize, T)>,
+    cross_tag: CrossTag,
+    keys_max: usize,
+) -> Result<Vec<Vec<T>>, Excess> {
+    let mut groups = BTreeMap::<Bytes, Vec<(usize, T)>>::new();
+    for (group, bytes, item) in items {
+        groups.entry(group).or_default().push((bytes, item));
+    }
+
+    let mut parts = Vec::with_capacity(groups.len());
+    for group in groups.into_values() {
+        let bytes = group.iter().map(|(bytes, _)| bytes).sum();
+        match check_limits(group.len(), bytes, keys_max) {
+            Ok(()) => parts.push(group.into_iter().map(|(_, item)| item).collect()),
+            Err(_) if cross_tag == CrossTag::Split => parts.extend(divide(group, keys_max)),
+            Err(excess) => return Err(excess),
         }
     }
     Ok(parts)
+}
+
+/// Divides the items of a tag into parts within the limits.
+fn divide<T>(items: Vec<(usize, T)>, keys_max: usize) -> Vec<Vec<T>> {
+    let keys_max = keys_max.min(Limits::BATCH_MAX);
+    let mut parts: Vec<Vec<T>> = Vec::new();
+    let mut part_bytes = 0;
+    for (bytes, item) in items {
+        part_bytes += bytes;
+        match parts.last_mut() {
+            Some(part) if part.len() < keys_max && part_bytes <= WRITE_BYTES_MAX => part.push(item),
+            Some(_) | None => {
+                part_bytes = bytes;
+                parts.push(vec![item]);
+            }
+        }
+    }
+    parts
 }
 
 /// The limit that an atomic command exceeds.
@@ -98,7 +125,7 @@ pub(crate) enum Excess {
 }
 
 /// Checks the number of keys in an atomic part, and the bytes that it writes.
-pub(crate) fn check_write_limits(keys: usize, bytes: usize, keys_max: usize) -> Result<(), Excess> {
+fn check_limits(keys: usize, bytes: usize, keys_max: usize) -> Result<(), Excess> {
     if keys > keys_max {
         return Err(Excess::Keys { keys_max });
     }
@@ -111,12 +138,8 @@ impl Excess {
         Reply::error(format_args!("{text}, or start the node with --redis-cross-tag split"))
     }
 
-    /// Returns the error for a command that no setting splits.
-    pub(crate) fn reply_without_split(self) -> Reply {
-        Reply::error(self.describe())
-    }
-
-    fn describe(self) -> String {
+    /// Describes the limit, without the advice to split the command.
+    pub(crate) fn describe(self) -> String {
         let limit = match self {
             Self::Keys { keys_max } if keys_max < Limits::ATOMIC_KEYS_MAX => {
                 format!("have at most {keys_max} keys until you run `kvctl upgrade finish`")
@@ -140,8 +163,7 @@ pub fn deleted(result: &WriteResult) -> Reply {
 
 /// An invalid key gets its own part, and so does its placeholder in an `MGET`.
 fn can_share_part(operation: &Operation) -> bool {
-    (1..=Limits::KEY_BYTES_MAX).contains(&operation.key.len())
-        && operation.kind != OperationKind::Lookup(Lookup::Null)
+    is_valid_key(&operation.key) && operation.kind != OperationKind::Lookup(Lookup::Null)
 }
 
 #[cfg(test)]

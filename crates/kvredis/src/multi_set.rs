@@ -1,13 +1,11 @@
 //! Splits `MSET` and `MSETNX` into atomic parts.
 
-use std::collections::BTreeMap;
-
-use bytes::Bytes;
-use kvcore::partition::{Limits, Write};
+use kvcore::partition::Write;
+use placement::share_tag;
 
 use crate::call::MultiSet;
-use crate::multi::{CrossTag, tag_of};
-use crate::multi_key::{WRITE_BYTES_MAX, check_write_limits};
+use crate::multi::CrossTag;
+use crate::multi_key::{Excess, into_parts};
 use crate::reply::Reply;
 
 impl MultiSet {
@@ -16,65 +14,31 @@ impl MultiSet {
     /// # Errors
     /// The keys have different tags or a part exceeds the limits, and the command must not be split.
     pub fn parts(self, cross_tag: CrossTag, keys_max: usize) -> Result<Vec<Vec<Write>>, Reply> {
-        let may_divide = cross_tag == CrossTag::Split && !self.only_new;
         let only_new = self.only_new;
-        let groups = match cross_tag {
-            CrossTag::Atomic => vec![self.writes()],
-            CrossTag::Reject | CrossTag::Split => by_tag(self.writes()),
-        };
-        match groups.len() {
-            ..=1 => {}
-            _ if only_new => return Err(CrossTag::cross_slot_error()),
-            _ => cross_tag.require_split()?,
+        let writes = self.writes();
+        if cross_tag != CrossTag::Atomic
+            && !writes.iter().all(|it| share_tag(&it.key, &writes[0].key))
+        {
+            if only_new {
+                return Err(CrossTag::cross_slot_error());
+            }
+            cross_tag.require_split()?;
         }
 
-        let mut parts = Vec::with_capacity(groups.len());
-        for writes in groups {
-            let bytes = writes.iter().map(Write::size).sum();
-            match check_write_limits(writes.len(), bytes, keys_max) {
-                Ok(()) => parts.push(writes),
-                Err(_) if may_divide => parts.extend(divide(writes)),
-                Err(excess) if only_new => return Err(excess.reply_without_split()),
-                Err(excess) => return Err(excess.reply()),
-            }
-        }
-        Ok(parts)
-    }
-}
-
-fn by_tag(writes: Vec<Write>) -> Vec<Vec<Write>> {
-    let mut groups = BTreeMap::<Bytes, Vec<Write>>::new();
-    for write in writes {
-        groups.entry(tag_of(&write.key)).or_default().push(write);
-    }
-    groups.into_values().collect()
-}
-
-/// Divides writes into parts within the limits. The parts run concurrently, so only the last write of
-/// each key remains.
-fn divide(writes: Vec<Write>) -> Vec<Vec<Write>> {
-    let last_writes: BTreeMap<_, _> =
-        writes.into_iter().map(|write| (write.key.clone(), write)).collect();
-
-    let mut parts: Vec<Vec<Write>> = Vec::new();
-    let mut bytes = 0;
-    for write in last_writes.into_values() {
-        bytes += write.size();
-        match parts.last_mut() {
-            Some(part) if part.len() < Limits::BATCH_MAX && bytes <= WRITE_BYTES_MAX => {
-                part.push(write);
-            }
-            Some(_) | None => {
-                bytes = write.size();
-                parts.push(vec![write]);
-            }
+        let items = writes.into_iter().map(|it| (cross_tag.group_of(&it.key), it.size(), it));
+        match only_new {
+            true => into_parts(items, CrossTag::Reject, keys_max)
+                .map_err(|it| Reply::error(it.describe())),
+            false => into_parts(items, cross_tag, keys_max).map_err(Excess::reply),
         }
     }
-    parts
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use kvcore::partition::Limits;
+
     use super::*;
 
     const KEYS_MAX: usize = Limits::ATOMIC_KEYS_MAX;
@@ -117,8 +81,9 @@ mod tests {
     #[test]
     fn a_divided_command_stores_the_last_value_of_a_repeated_key() {
         let mut set = multi_set("{t}", 1500, 1);
-        set.pairs.push(("{t}0".into(), "last".into()));
-        let last = set.clone().writes().pop();
+        set.pairs.insert("{t}0".into(), "last".into());
+        let only_last = [("{t}0".into(), "last".into())].into();
+        let last = MultiSet { pairs: only_last, only_new: false }.writes().pop();
 
         let parts = set.parts(CrossTag::Split, Limits::BATCH_MAX).unwrap();
         assert_eq!(parts.iter().map(Vec::len).collect::<Vec<_>>(), [1000, 500]);

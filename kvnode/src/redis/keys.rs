@@ -246,8 +246,8 @@ impl<'a> Keys<'a> {
         multi_set: MultiSet,
         cross_tag: CrossTag,
     ) -> Result<Reply, Reply> {
-        self.require(multi_set.pairs.iter().map(|(key, _)| Permission::Write(key)))?;
-        let checked = multi_set.pairs.iter().try_for_each(|(key, _)| check_key(key));
+        self.require(multi_set.pairs.keys().map(|key| Permission::Write(key)))?;
+        let checked = multi_set.pairs.keys().try_for_each(|key| check_key(key));
         checked.map_err(|error| request_error_reply(self.frontend, error))?;
 
         let only_new = multi_set.only_new;
@@ -262,7 +262,7 @@ impl<'a> Keys<'a> {
             let own = Self::new(self.frontend, self.caller, self.ticket);
             let keys = if is_split { &own } else { self };
             let outcome = keys.write_atomically(writes).await?;
-            Ok(MultiSet::reply(only_new, outcome))
+            Ok(MultiSet::reply(only_new, Event::of(outcome)))
         };
 
         let results = stream::iter(parts.into_iter().map(write)).buffered(CONCURRENT_PARTS_MAX);
@@ -336,7 +336,7 @@ mod tests {
         let metrics = Arc::new(Metrics::new());
         let frontend = Frontend::new(fake, ClientLimits::default(), metrics, stopping);
         for (second, is_allowed) in [("{t}a2", true), ("{t}b", false)] {
-            let pairs = vec![("{t}a1".into(), "v".into()), (second.into(), "v".into())];
+            let pairs = [("{t}a1".into(), "v".into()), (second.into(), "v".into())].into();
             let (keys, multi_set) =
                 (Keys::new(&frontend, &caller, Ticket::NONE), MultiSet { pairs, only_new: false });
             let reply = keys.multi_set(multi_set, CrossTag::Reject).await;

@@ -160,9 +160,7 @@ pub(super) fn getex(arguments: &Arguments<'_>) -> Parsed {
 pub(super) fn mset(arguments: &Arguments<'_>) -> Parsed {
     let only_new = arguments.name == "msetnx";
     let pairs = arguments.pairs(1)?.into_iter().map(|(key, value)| (arguments.stored(&key), value));
-    // If a key is repeated, its last value wins.
-    let pairs: std::collections::BTreeMap<_, _> = pairs.collect();
-    Ok(Call::MultiSet(MultiSet { pairs: pairs.into_iter().collect(), only_new }))
+    Ok(Call::MultiSet(MultiSet { pairs: pairs.collect(), only_new }))
 }
 
 pub(super) fn incrbyfloat(arguments: &Arguments<'_>) -> Parsed {

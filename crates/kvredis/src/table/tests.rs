@@ -94,7 +94,7 @@ fn the_name_of_a_command_or_option_gives_the_unit_and_the_origin_of_its_time() {
 fn mset_keeps_the_last_value_of_a_repeated_key() {
     let Ok(Call::MultiSet(multi_set)) = parse_line("mset a{t} 1 b{t} 2 a{t} 3") else { panic!() };
     let pair = |key: &'static str, value: &'static str| (Bytes::from(key), Bytes::from(value));
-    assert_eq!(multi_set.pairs, [pair("a{t}", "3"), pair("b{t}", "2")]);
+    assert_eq!(Vec::from_iter(multi_set.pairs), [pair("a{t}", "3"), pair("b{t}", "2")]);
 }
 
 #[test]

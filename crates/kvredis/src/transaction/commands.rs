@@ -8,7 +8,7 @@ use placement::share_tag;
 use super::edits::edit;
 use super::workspace::Workspace;
 use super::{Guard, QuotaCheck, Scope, Stop};
-use crate::call::{Call, Combine, CopyOrRename, Eval};
+use crate::call::{Call, Combine, CopyOrRename, Eval, MultiSet};
 use crate::database::Database;
 use crate::hash::is_hash;
 use crate::operation::{Effect, Event, Operation, OperationKind, wrong_type};
@@ -175,7 +175,7 @@ impl Executor<'_, '_> {
             if !self.scopes.is_none_or(|scopes| used.is_allowed(scopes)) {
                 return Ok(Reply::Error(strings::FORBIDDEN.to_owned()));
             }
-            if !(1..=Limits::KEY_BYTES_MAX).contains(&used.key.len()) {
+            if !is_valid_key(used.key) {
                 let bytes_max = Limits::KEY_BYTES_MAX;
                 return Ok(Reply::error(format_args!("a key must be 1 to {bytes_max} bytes long")));
             }
@@ -205,13 +205,10 @@ impl Executor<'_, '_> {
             Call::MultiSet(multi_set) => {
                 let only_new = multi_set.only_new;
                 if only_new {
-                    self.workspace.expect_reads(multi_set.pairs.iter().map(|(key, _)| key));
+                    self.workspace.expect_reads(multi_set.pairs.keys());
                 }
-                Ok(match self.write(multi_set.writes())? {
-                    Ok(event) if only_new => Reply::flag(matches!(event, Event::Written(_))),
-                    Ok(_) => Reply::OK,
-                    Err(error) => error,
-                })
+                let written = self.write(multi_set.writes())?;
+                Ok(written.map_or_else(|error| error, |it| MultiSet::reply(only_new, Some(it))))
             }
             Call::CopyOrRename(copy_or_rename) => self.copy_or_rename(copy_or_rename),
             Call::Session(_)

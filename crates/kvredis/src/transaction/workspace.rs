@@ -19,15 +19,13 @@ use super::changes::Changes;
 use super::drafts::{Draft, Drafts};
 use super::ttls::Ttls;
 use super::{Stop, writes};
+use crate::multi_key::WRITE_BYTES_MAX;
 use crate::operation::{Context, Event, command_of};
 use crate::reply::Reply;
 
 /// The maximum number of keys that a transaction can read, write or watch.
 pub const KEYS_MAX: usize = Limits::BATCH_MAX;
 const READ_BYTES_MAX: usize = 32 << 20;
-/// The same limit as for an atomic batch over HTTP. A single value may be larger if the node's
-/// value size limit allows it.
-const WRITTEN_BYTES_MAX: usize = 4 << 20;
 
 /// A key could not be read. The [`Source`] keeps the cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -290,7 +288,8 @@ impl<'a> Workspace<'a> {
     }
 
     fn check_written(&self, bytes: usize) -> Result<(), Stop> {
-        let bytes_max = WRITTEN_BYTES_MAX.max(self.context.value_bytes_max + Limits::KEY_BYTES_MAX);
+        // A single value may be larger if the node's value size limit allows it.
+        let bytes_max = WRITE_BYTES_MAX.max(self.context.value_bytes_max + Limits::KEY_BYTES_MAX);
         match bytes <= bytes_max {
             true => Ok(()),
             false => Err(exceeds("write", bytes_max, "bytes")),
