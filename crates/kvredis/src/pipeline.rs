@@ -12,7 +12,7 @@ use placement::{PartitionId, share_tag};
 
 use crate::operation::Operation;
 pub use crate::transaction::MEAN_REPLY_BYTES_MAX;
-pub use unit::{Atomic, Unit, group_replies, group_transaction};
+pub use unit::{Unit, group_replies, group_transaction};
 
 /// A group of reads takes two round trips to each leader.
 const REMOTE_READS_MIN: usize = 6;
@@ -117,15 +117,15 @@ fn plan_reads(commands: &[Candidate], mut start: usize, groups: &mut Vec<Group>)
 /// Returns how many commits the commands take without a group. A transaction counts even if it only
 /// reads, because it takes a round of its own.
 fn commits(commands: &[Candidate]) -> usize {
-    let entries = commands.chunk_by(|one, next| match (&one.unit, &next.unit) {
-        (Unit::Key(one, _), Unit::Key(next, _)) => share_entry(one, next),
-        (Unit::Atomic(_), _) | (_, Unit::Atomic(_)) => false,
+    let entries = commands.chunk_by(|one, next| {
+        let operations = one.unit.operation().zip(next.unit.operation());
+        operations.is_some_and(|(one, next)| share_entry(one, next))
     });
     entries.filter(|entry| !entry[0].unit.is_plain_read()).count()
 }
 
 fn have_one_tag(one: &Candidate, other: &Candidate) -> bool {
-    one.partition == other.partition && share_tag(one.unit.key(), other.unit.key())
+    one.partition == other.partition && share_tag(&one.unit.key, &other.unit.key)
 }
 
 /// Returns whether two consecutive commands share a log entry even without a group.

@@ -11,10 +11,9 @@ use kvredis::{Call, Effect, Event, Reply};
 
 use super::errors::{request_error_reply, unexpected_result};
 use super::keys::Keys;
-use super::transactions::{Transactions, accesses_of, accesses_of_key};
+use super::transactions::{Transactions, accesses_of};
 use crate::frontend::auth::Permission;
 use crate::frontend::quotas::Quotas;
-use crate::rate_limits::Access;
 use crate::router::Site;
 use crate::router::reads::{Charge, Omit, Read, ReadConsistency};
 use crate::rpc::error::Outcome;
@@ -34,13 +33,14 @@ impl Transactions<'_> {
         let keys = self.keys();
 
         // The token may have changed since the group was planned.
-        if !units.iter().all(|unit| self.is_allowed(&keys, unit)) {
+        if !units.iter().all(|unit| self.is_allowed(unit)) {
             return Vec::new();
         }
 
         // A unit that a rate limit would reject ends the group, and runs alone.
         let limiter = self.server.transactions.limiter();
-        let mut grant = limiter.admit_leading(units.iter().map(accesses_of_unit));
+        let mut grant =
+            limiter.admit_leading(units.iter().map(|it| it.calls().flat_map(accesses_of)));
         units.truncate(grant.members_max().unwrap_or(units.len()));
         if units.is_empty() {
             return Vec::new();
@@ -57,16 +57,11 @@ impl Transactions<'_> {
         replies
     }
 
-    /// Returns whether the caller may use the keys that a unit names.
-    pub fn is_allowed(self, keys: &Keys<'_>, unit: &Unit) -> bool {
-        match unit {
-            Unit::Key(operation, _) => keys.require_operation(operation).is_ok(),
-            // A revoked token has no scopes, which would allow everything.
-            Unit::Atomic(atomic) => {
-                self.caller.require(Permission::AnyToken).is_ok()
-                    && atomic.commands.iter().all(|(call, _)| self.check(call).is_ok())
-            }
-        }
+    /// Returns whether the keys that a unit names are valid, and the caller may use them.
+    pub fn is_allowed(self, unit: &Unit) -> bool {
+        // A revoked token has no scopes, which would allow everything.
+        self.caller.require(Permission::AnyToken).is_ok()
+            && unit.calls().all(|call| self.check(call).is_ok())
     }
 
     /// Puts the text of each script in the first step that runs it. Returns how many units can run.
@@ -75,8 +70,7 @@ impl Transactions<'_> {
         let mut bytes = 0;
 
         for (index, unit) in units.iter_mut().enumerate() {
-            let Unit::Atomic(atomic) = unit else { continue };
-            for (call, step) in &mut atomic.commands {
+            for (call, step) in &mut unit.commands {
                 let Call::Eval(eval) = &*call else { continue };
                 if !resolved.insert(script_id(eval)) {
                     continue;
@@ -120,15 +114,6 @@ impl Transactions<'_> {
             Err(error) => Err(request_error_reply(keys.frontend, error)),
         };
         group_replies(units, result)
-    }
-}
-
-fn accesses_of_unit(unit: &Unit) -> Vec<(&[u8], Access)> {
-    match unit {
-        Unit::Key(operation, _) => accesses_of_key(operation.key_use()).collect(),
-        Unit::Atomic(atomic) => {
-            atomic.commands.iter().flat_map(|(call, _)| accesses_of(call)).collect()
-        }
     }
 }
 

@@ -4,7 +4,6 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use kvredis::access::KeyUse;
 use kvredis::call::ScriptCall;
 use kvredis::multi::CrossTag;
 use kvredis::script::no_script;
@@ -194,15 +193,9 @@ pub fn accesses_of(call: &Call) -> impl Iterator<Item = (&[u8], Access)> {
     call.key_uses().into_iter().flat_map(move |used| {
         // A script's use of its keys is not known in advance.
         let is_script = !used.reads && !used.writes;
-        let reads = used.reads || is_script;
-        let writes = used.writes || (is_script && call.writes());
-        accesses_of_key(KeyUse { reads, writes, ..used })
+        let read = (used.reads || is_script).then_some(Access::Read);
+        let write = (used.writes || (is_script && call.writes())).then_some(Access::Write);
+        let key: &[u8] = used.key;
+        read.into_iter().chain(write).map(move |access| (key, access))
     })
-}
-
-pub fn accesses_of_key(used: KeyUse<'_>) -> impl Iterator<Item = (&[u8], Access)> {
-    let read = used.reads.then_some(Access::Read);
-    let write = used.writes.then_some(Access::Write);
-    let key: &[u8] = used.key;
-    read.into_iter().chain(write).map(move |access| (key, access))
 }

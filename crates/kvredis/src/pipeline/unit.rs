@@ -3,26 +3,20 @@
 use bytes::Bytes;
 use placement::share_tag;
 
-use crate::access::KeyUse;
 use crate::call::{Call, Control};
 use crate::operation::Operation;
 use crate::reply::Reply;
 use crate::transaction::{Segment, Step, Transaction};
 
-/// Pipelined requests that a group executes all or not at all.
+/// Pipelined requests that a group executes all or not at all: a command on one key, a script, a write of
+/// several keys, or the requests from `MULTI` to `EXEC`. Its keys share a tag.
 #[derive(Clone, Debug)]
-pub enum Unit {
-    /// A command on one key.
-    Key(Operation, Step),
-    Atomic(Atomic),
-}
-
-/// A script, a write of several keys, or the requests from `MULTI` to `EXEC`. Its keys share a tag.
-#[derive(Clone, Debug)]
-pub struct Atomic {
+pub struct Unit {
+    /// The commands, without `MULTI` and `EXEC`.
     pub commands: Vec<(Call, Step)>,
-    first_key: Bytes,
-    is_multi: bool,
+    /// A key with the unit's tag.
+    pub key: Bytes,
+    pub is_multi: bool,
 }
 
 impl Unit {
@@ -38,18 +32,15 @@ impl Unit {
     /// begins a `MULTI` that is incomplete or must run alone.
     pub fn take(requests: &mut impl Iterator<Item = (Call, Step)>) -> Option<Self> {
         let (call, step) = requests.next().filter(|(call, _)| Self::can_begin_with(call))?;
-        if let Some(operation) = call.single_operation() {
-            return Some(Self::Key(operation.clone(), step));
-        }
         if !matches!(call, Call::Control(Control::Multi)) {
-            return Atomic::new(vec![(call, step)], false).map(Self::Atomic);
+            return Self::new(vec![(call, step)], false);
         }
 
         let mut commands = Vec::new();
         loop {
             let (call, step) = requests.next()?;
             if matches!(call, Call::Control(Control::Exec)) {
-                return Atomic::new(commands, true).map(Self::Atomic);
+                return Self::new(commands, true);
             }
             if !call.is_transactional() && !matches!(call, Call::Eval(_)) {
                 return None;
@@ -58,93 +49,55 @@ impl Unit {
         }
     }
 
+    /// Returns `None` unless the commands name keys of exactly one tag.
+    fn new(commands: Vec<(Call, Step)>, is_multi: bool) -> Option<Self> {
+        let key = {
+            let mut keys = commands.iter().flat_map(|(call, _)| call.key_uses()).map(|it| it.key);
+            let first = keys.next()?;
+            keys.all(|key| share_tag(first, key)).then(|| first.clone())?
+        };
+        Some(Self { commands, key, is_multi })
+    }
+
+    pub fn calls(&self) -> impl Iterator<Item = &Call> {
+        self.commands.iter().map(|(call, _)| call)
+    }
+
     /// Returns the operation of a command on one key.
     #[must_use]
     pub fn operation(&self) -> Option<&Operation> {
-        if let Self::Key(operation, _) = self { Some(operation) } else { None }
-    }
-
-    /// Returns a key with the unit's tag.
-    #[must_use]
-    pub fn key(&self) -> &Bytes {
-        match self {
-            Self::Key(operation, _) => &operation.key,
-            Self::Atomic(atomic) => &atomic.first_key,
-        }
-    }
-
-    /// Returns the keys that the unit names, and how it uses them.
-    #[must_use]
-    pub fn key_uses(&self) -> Vec<KeyUse<'_>> {
-        match self {
-            Self::Key(operation, _) => vec![operation.key_use()],
-            Self::Atomic(atomic) => {
-                atomic.commands.iter().flat_map(|(call, _)| call.key_uses()).collect()
-            }
-        }
+        self.calls().next().filter(|_| !self.is_multi)?.single_operation()
     }
 
     /// Returns whether the unit may change a key.
     #[must_use]
     pub fn writes(&self) -> bool {
-        match self {
-            Self::Key(operation, _) => operation.writes(),
-            Self::Atomic(atomic) => atomic.commands.iter().any(|(call, _)| call.writes()),
-        }
+        self.calls().any(Call::writes)
     }
 
     /// Returns whether a reply can contain a value.
     #[must_use]
     pub fn returns_values(&self) -> bool {
-        match self {
-            Self::Key(operation, _) => operation.reads(),
-            Self::Atomic(_) => true,
-        }
-    }
-
-    #[must_use]
-    pub fn is_multi(&self) -> bool {
-        matches!(self, Self::Atomic(Atomic { is_multi: true, .. }))
+        self.operation().is_none_or(Operation::reads)
     }
 
     /// Returns the number of requests, which is also the number of replies.
     #[must_use]
     pub fn requests(&self) -> usize {
-        if self.is_multi() { self.steps() + 2 } else { 1 }
+        if self.is_multi { self.commands.len() + 2 } else { 1 }
     }
 
     /// Returns how many of a batch's writes the unit may take. A script may take more.
     #[must_use]
     pub fn batch_writes_max(&self) -> usize {
-        match self {
-            Self::Key(operation, _) => operation.batch_writes_max(),
-            Self::Atomic(atomic) => {
-                atomic.commands.iter().map(|(call, _)| call.key_uses().len().max(1)).sum()
-            }
+        match self.operation() {
+            Some(operation) => operation.batch_writes_max(),
+            None => self.calls().map(|call| call.key_uses().len().max(1)).sum(),
         }
     }
 
     pub(super) fn is_plain_read(&self) -> bool {
-        matches!(self, Self::Key(operation, _) if !operation.writes())
-    }
-
-    fn steps(&self) -> usize {
-        match self {
-            Self::Key(..) => 1,
-            Self::Atomic(atomic) => atomic.commands.len(),
-        }
-    }
-}
-
-impl Atomic {
-    /// Returns `None` unless the commands name keys of exactly one tag.
-    fn new(commands: Vec<(Call, Step)>, is_multi: bool) -> Option<Self> {
-        let first_key = {
-            let mut keys = commands.iter().flat_map(|(call, _)| call.key_uses()).map(|it| it.key);
-            let first = keys.next()?;
-            keys.all(|key| share_tag(first, key)).then(|| first.clone())?
-        };
-        Some(Self { commands, first_key, is_multi })
+        self.operation().is_some_and(|operation| !operation.writes())
     }
 }
 
@@ -155,18 +108,12 @@ pub fn group_transaction(units: &[Unit]) -> Transaction {
     let mut segments = Vec::new();
 
     for unit in units {
-        match unit {
-            Unit::Key(_, step) => {
-                steps.push(step.clone());
-                match segments.last_mut() {
-                    Some(Segment::Commands(count)) => *count += 1,
-                    Some(Segment::Atomic(_)) | None => segments.push(Segment::Commands(1)),
-                }
-            }
-            Unit::Atomic(Atomic { commands, .. }) => {
-                steps.extend(commands.iter().map(|(_, step)| step.clone()));
-                segments.push(Segment::Atomic(commands.len().try_into().unwrap_or(u32::MAX)));
-            }
+        steps.extend(unit.commands.iter().map(|(_, step)| step.clone()));
+        let count = unit.commands.len().try_into().unwrap_or(u32::MAX);
+        match (unit.operation(), segments.last_mut()) {
+            (Some(_), Some(Segment::Commands(before))) => *before += count,
+            (Some(_), Some(Segment::Atomic(_)) | None) => segments.push(Segment::Commands(count)),
+            (None, _) => segments.push(Segment::Atomic(count)),
         }
     }
 
@@ -174,7 +121,7 @@ pub fn group_transaction(units: &[Unit]) -> Transaction {
     if matches!(segments[..], [Segment::Commands(_)]) {
         segments.clear();
     }
-    let anchor = units.first().map(|unit| unit.key().clone());
+    let anchor = units.first().map(|unit| unit.key.clone());
     Transaction { anchor, steps, is_pipeline: true, segments, ..Transaction::default() }
 }
 
@@ -186,21 +133,17 @@ pub fn group_replies(units: &[Unit], result: Result<Vec<Reply>, Reply>) -> Vec<R
     let mut replies = Vec::with_capacity(units.len());
 
     for unit in units {
+        let steps = unit.commands.len();
         let last = match &mut result {
             Err(error) => error.clone(),
-            Ok(rest) if unit.is_multi() && rest.len() >= unit.steps() => {
-                Reply::Array(rest.take(unit.steps()).collect())
-            }
-            Ok(_) if unit.is_multi() => break,
-            Ok(rest) => {
-                let Some(reply) = rest.next() else { break };
-                reply
-            }
+            Ok(rest) if rest.len() < steps => break,
+            Ok(rest) if unit.is_multi => Reply::Array(rest.take(steps).collect()),
+            Ok(rest) => rest.next().expect("a unit has a command"),
         };
 
-        if unit.is_multi() {
+        if unit.is_multi {
             replies.push(Reply::OK);
-            replies.extend(std::iter::repeat_n(Reply::status("QUEUED"), unit.steps()));
+            replies.extend(std::iter::repeat_n(Reply::status("QUEUED"), steps));
         }
         replies.push(last);
     }

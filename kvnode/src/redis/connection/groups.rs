@@ -102,7 +102,7 @@ impl Connection {
         // Only the connection's own `EXEC` checks and ends a `WATCH`.
         let is_watching = self.session.multi.is_watching();
         std::iter::from_fn(move || Unit::take(&mut requests))
-            .take_while(move |unit| !(is_watching && unit.is_multi()))
+            .take_while(move |unit| !(is_watching && unit.is_multi))
     }
 
     fn skip_requests(&mut self, count: usize) {
@@ -132,7 +132,7 @@ impl Connection {
 fn operations_of(units: &[Unit]) -> Vec<RedisOperation> {
     let mut operations = Vec::with_capacity(units.len());
     for unit in units {
-        let is_write = unit.is_multi() || unit.writes();
+        let is_write = unit.is_multi || unit.writes();
         operations.extend(std::iter::repeat_n(RedisOperation::Other, unit.requests() - 1));
         operations.push(if is_write { RedisOperation::Write } else { RedisOperation::Read });
     }

@@ -20,7 +20,6 @@ use crate::admission::Ticket;
 use crate::frontend::auth::Caller;
 use crate::redis::pipeline::Pipeline;
 use crate::redis::transactions::Transactions;
-use crate::replica::sizes::check_key;
 use crate::runtime::memory::Permit;
 
 /// The fewest commands that a plan looks at, after groups have failed.
@@ -194,18 +193,19 @@ impl Connection {
         let Some(view) = service.view() else { return Vec::new() };
         let deadline = server.next_deadline();
         let client = Transactions { server, caller, ticket: Ticket::NONE, deadline };
-        let keys = client.keys();
         let has_segments = view.state.level >= Level::PIPELINED_TRANSACTIONS;
 
         let exceeds_quota = |unit: &Unit| match unit.operation() {
             Some(operation) => operation.can_add_data() && service.is_over_quota(&operation.key),
-            None => unit.writes() && unit.key_uses().iter().any(|it| service.is_over_quota(it.key)),
+            None => {
+                let mut uses = unit.calls().flat_map(Call::key_uses);
+                unit.writes() && uses.any(|used| service.is_over_quota(used.key))
+            }
         };
         let candidate = |unit: Unit| {
-            let key = unit.key();
-            let may_group = (has_segments || matches!(unit, Unit::Key(..)))
-                && check_key(key).is_ok()
-                && client.is_allowed(&keys, &unit)
+            let key = &unit.key;
+            let may_group = (has_segments || unit.operation().is_some())
+                && client.is_allowed(&unit)
                 && !exceeds_quota(&unit)
                 && !service.is_failing(key);
 
