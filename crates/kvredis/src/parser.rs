@@ -320,20 +320,12 @@ fn take_inline(input: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError
 fn words(line: &[u8]) -> Option<Vec<Bytes>> {
     let mut words = Vec::new();
     let mut rest = line;
-    loop {
-        while let [first, after @ ..] = rest
-            && is_blank(*first)
-        {
-            rest = after;
-        }
-        if rest.is_empty() {
-            return Some(words);
-        }
-
-        let (word, after) = first_word(rest)?;
+    while let Some(start) = rest.iter().position(|byte| !is_blank(*byte)) {
+        let (word, after) = first_word(&rest[start..])?;
         words.push(word);
         rest = after;
     }
+    Some(words)
 }
 
 /// Splits off the first word and unquotes it. Returns `None` if its quotes are malformed.
@@ -357,9 +349,9 @@ fn first_word(mut rest: &[u8]) -> Option<(Bytes, &[u8])> {
                 }
             },
             (Some(b'"'), [b'\\', b'x', high, low, after @ ..])
-                if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
+                if let Ok(byte) = hex::decode([*high, *low]) =>
             {
-                word.push(hexadecimal(*high) << 4 | hexadecimal(*low));
+                word.extend(byte);
                 after
             }
             (Some(b'"'), [b'\\', escaped, after @ ..]) => {
@@ -389,14 +381,6 @@ fn first_word(mut rest: &[u8]) -> Option<(Bytes, &[u8])> {
 
 fn is_blank(byte: u8) -> bool {
     byte == 0 || byte.is_ascii_whitespace() || byte == 0x0b
-}
-
-fn hexadecimal(digit: u8) -> u8 {
-    match digit {
-        b'0'..=b'9' => digit - b'0',
-        b'a'..=b'f' => digit - b'a' + 10,
-        _ => digit - b'A' + 10,
-    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Replies and their RESP2 and RESP3 encodings.
 
+use core::fmt::NumBuffer;
 use std::borrow::Cow;
 use std::cell::Cell;
 
@@ -253,20 +254,7 @@ fn text_line(output: &mut BytesMut, kind: u8, text: &str) {
 
 /// Writes a line with a number, without allocating.
 fn number_line(output: &mut BytesMut, kind: u8, number: i64) {
-    const DIGITS_MAX: usize = 20;
-    let mut digits = [0; DIGITS_MAX];
-    let mut at = DIGITS_MAX;
-    let mut rest = number.unsigned_abs();
-    while rest > 0 || at == DIGITS_MAX {
-        at -= 1;
-        digits[at] = b'0' + (rest % 10) as u8;
-        rest /= 10;
-    }
-    if number < 0 {
-        at -= 1;
-        digits[at] = b'-';
-    }
-    line(output, kind, &digits[at..]);
+    line(output, kind, number.format_into(&mut NumBuffer::new()).as_bytes());
 }
 
 fn bulk(output: &mut BytesMut, kind: u8, parts: &[&[u8]]) {
