@@ -71,7 +71,8 @@ pub fn split(
 
     let written = |key: &Bytes| if is_delete { delete(key.clone()).size() } else { 0 };
     let items = by_key.into_iter().map(|(key, it)| (cross_tag.group_of(key), written(key), it));
-    parts.extend(into_parts(items, cross_tag, keys_max).map_err(Excess::reply)?);
+    let may_divide = cross_tag == CrossTag::Split;
+    parts.extend(into_parts(items, keys_max, may_divide).map_err(Excess::reply)?);
     Ok(parts.into_iter().map(|positions| Part::of(operations, positions)).collect())
 }
 
@@ -79,8 +80,8 @@ pub fn split(
 /// and the bytes that it writes.
 pub(crate) fn into_parts<T>(
     items: impl Iterator<Item = (Bytes, usize, T)>,
-    cross_tag: CrossTag,
     keys_max: usize,
+    may_divide: bool,
 ) -> Result<Vec<Vec<T>>, Excess> {
     let mut groups = BTreeMap::<Bytes, Vec<(usize, T)>>::new();
     for (group, bytes, item) in items {
@@ -92,7 +93,7 @@ pub(crate) fn into_parts<T>(
         let bytes = group.iter().map(|(bytes, _)| bytes).sum();
         match check_limits(group.len(), bytes, keys_max) {
             Ok(()) => parts.push(group.into_iter().map(|(_, item)| item).collect()),
-            Err(_) if cross_tag == CrossTag::Split => parts.extend(divide(group, keys_max)),
+            Err(_) if may_divide => parts.extend(divide(group, keys_max)),
             Err(excess) => return Err(excess),
         }
     }

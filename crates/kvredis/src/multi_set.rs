@@ -26,11 +26,9 @@ impl MultiSet {
         }
 
         let items = writes.into_iter().map(|it| (cross_tag.group_of(&it.key), it.size(), it));
-        match only_new {
-            true => into_parts(items, CrossTag::Reject, keys_max)
-                .map_err(|it| Reply::error(it.describe())),
-            false => into_parts(items, cross_tag, keys_max).map_err(Excess::reply),
-        }
+        let may_divide = cross_tag == CrossTag::Split && !only_new;
+        let error = |it: Excess| if only_new { Reply::error(it.describe()) } else { it.reply() };
+        into_parts(items, keys_max, may_divide).map_err(error)
     }
 }
 
