@@ -188,12 +188,12 @@ impl MultiSet {
 
     /// Converts the outcome of the batch to the command's reply.
     #[must_use]
-    pub fn reply(only_new: bool, event: Option<Event>) -> Reply {
+    pub fn reply(only_new: bool, event: Event) -> Reply {
         match event {
-            Some(Event::Written(_)) if only_new => Reply::flag(true),
-            Some(Event::Written(_)) => Reply::OK,
-            Some(Event::Rejected(_)) if only_new => Reply::flag(false),
-            _ => unexpected_result(),
+            Event::Written(_) if only_new => Reply::flag(true),
+            Event::Written(_) => Reply::OK,
+            Event::Rejected(_) if only_new => Reply::flag(false),
+            Event::Rejected(_) | Event::Start | Event::Read(_) => unexpected_result(),
         }
     }
 }

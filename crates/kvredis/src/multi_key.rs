@@ -31,6 +31,13 @@ impl Part {
         Self { kind, keys, positions }
     }
 
+    /// Returns the operation of a part with one key.
+    #[must_use]
+    pub fn only_operation(&self) -> Option<Operation> {
+        let [key] = &self.keys[..] else { return None };
+        Some(Operation { key: key.clone(), kind: self.kind.clone() })
+    }
+
     /// Returns the atomic batch that deletes the keys. See [`deleted`] for its replies.
     #[must_use]
     pub fn deletes(&self) -> Vec<Write> {

@@ -8,24 +8,17 @@ use kvredis::multi::CrossTag;
 use kvredis::transaction::Step;
 use kvredis::{Call, Database, Operation, Origin, Reply};
 
+use super::client::Client;
 use super::errors::{no_reply_memory, unexpected_result};
-use super::keys::Keys;
 use super::keyspace::Keyspace;
-use super::multi_key::MultiKey;
 use super::serve::RedisServer;
 use super::session::Session;
-use super::transactions::Transactions;
-use crate::admission::Ticket;
-use crate::frontend::auth::Caller;
 use crate::frontend::quotas::Quotas;
 use crate::runtime::memory::Permit;
 
 /// The context in which a connection executes a command.
 pub struct Commands<'a> {
-    pub server: &'a RedisServer,
-    pub caller: &'a Caller,
-    pub ticket: &'a Ticket,
-    pub deadline: Instant,
+    pub client: Client<'a>,
     pub quotas: &'a Quotas,
     pub session: &'a mut Session,
     /// The memory that the command has reserved for its reply.
@@ -50,7 +43,7 @@ impl RedisServer {
     }
 }
 
-impl Transactions<'_> {
+impl Client<'_> {
     /// Executes a command on one key.
     pub async fn execute_on_key(
         self,
@@ -69,49 +62,31 @@ impl Transactions<'_> {
         if operation.writes_by_type() {
             return Box::pin(self.run_one(Call::Key(operation), step)).await;
         }
-        self.keys().execute_one(operation).await
+        self.execute_one(operation).await
     }
 }
 
-impl<'a> Commands<'a> {
-    pub fn keys(&self) -> Keys<'a> {
-        self.transactions().keys()
-    }
-
-    pub fn transactions(&self) -> Transactions<'a> {
-        let Self { server, caller, ticket, deadline, .. } = *self;
-        Transactions { server, caller, ticket, deadline }
-    }
-
+impl Commands<'_> {
     /// Executes a command. The futures are boxed so that frequent commands do not pay for the size
     /// of the largest.
     pub async fn execute(&mut self, call: Call, words: Vec<Bytes>) -> Result<Reply, Reply> {
-        let server = self.server;
+        let client = self.client;
         let database = self.session.database;
         let step = Step { database, words };
-        let keyspace = || Keyspace { server, keys: self.keys(), database };
 
         match call {
             Call::Immediate(reply) => Ok(reply),
             Call::Key(it) if !it.writes() => {
-                let keys = self.keys();
-                Box::pin(keys.read_one(it, self.quotas, self.reply_memory)).await
+                Box::pin(client.read_one(it, self.quotas, self.reply_memory)).await
             }
-            Call::Key(it) => {
-                Box::pin(self.transactions().execute_on_key(it, step, self.quotas)).await
+            Call::Key(it) => Box::pin(client.execute_on_key(it, step, self.quotas)).await,
+            Call::Keys(all, combine) => {
+                Box::pin(client.multi_key(all, combine, self.quotas, self.reply_memory)).await
             }
-            Call::Keys(operations, combine) => {
-                let multi_key = MultiKey { server, keys: self.keys() };
-                Box::pin(multi_key.run(operations, combine, self.quotas, self.reply_memory)).await
-            }
-            Call::MultiSet(it) => {
-                Box::pin(self.keys().multi_set(it, server.options.cross_tag)).await
-            }
-            Call::CopyOrRename(_) | Call::Eval(_) => {
-                Box::pin(self.transactions().run_one(call, step)).await
-            }
+            Call::MultiSet(it) => Box::pin(client.multi_set(it)).await,
+            Call::CopyOrRename(_) | Call::Eval(_) => Box::pin(client.run_one(call, step)).await,
             Call::Control(control) => Box::pin(self.control(control)).await,
-            Call::Keyspace(call) => Box::pin(keyspace().execute(call)).await,
+            Call::Keyspace(call) => Box::pin(Keyspace { client, database }.execute(call)).await,
             Call::Session(_) | Call::Scripts(_) => Box::pin(self.execute_keyless(call)).await,
         }
     }
@@ -119,8 +94,8 @@ impl<'a> Commands<'a> {
     /// Executes a command on the connection, the node or the script cache.
     pub async fn execute_keyless(&mut self, call: Call) -> Result<Reply, Reply> {
         match call {
-            Call::Session(call) => self.session.execute(self.server, call).await,
-            Call::Scripts(call) => self.transactions().scripts(call).await,
+            Call::Session(call) => self.session.execute(self.client.server, call).await,
+            Call::Scripts(call) => self.client.scripts(call).await,
             _ => Err(unexpected_result()),
         }
     }

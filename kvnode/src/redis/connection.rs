@@ -23,6 +23,7 @@ use tokio::time::sleep;
 
 use self::input::READ_BYTES_MIN;
 use self::plan::Plan;
+use super::client::Client;
 use super::commands::Commands;
 use super::errors::{
     NOAUTH, abandoned, api_error_reply, in_pipeline, is_retryable, overloaded_reply,
@@ -32,7 +33,6 @@ use super::pipeline::{self, PipelinedCommand, Run};
 use super::serve::RedisServer;
 use super::session::Session;
 use super::socket::Socket;
-use super::transactions::Transactions;
 use super::unexecuted::{Cause, Unexecuted};
 use crate::admission::Ticket;
 use crate::frontend::accept::signaled;
@@ -312,15 +312,13 @@ impl Connection {
         if let Ok(current) = &call
             && let Some(group) = self.next_group(current, &words, &caller)
         {
-            let client = Transactions { server, caller: &caller, ticket: Ticket::NONE, deadline };
+            let client = Client { server, caller: &caller, ticket: Ticket::NONE, deadline };
             if Box::pin(self.execute_group(group, current, &words, client)).await {
                 return self.flush_if_full().await;
             }
 
             deadline = self.deadline_after_wait(deadline, may_write);
-            // If `MULTI` failed, its commands would run outside the transaction.
-            let is_multi = matches!(current, Call::Control(call::Control::Multi));
-            call = match is_multi || Instant::now() < deadline {
+            call = match groups::runs_after_its_group(current, Instant::now(), deadline) {
                 // A TTL starts when its command is parsed.
                 true => server.parse(&words, database),
                 false => Err(overloaded_reply(&server.frontend, Overload::WriteQueue)),
@@ -347,18 +345,11 @@ impl Connection {
             (call, _) => (call, Ticket::NONE.clone()),
         };
 
+        let client = Client { server, caller: &caller, ticket: &ticket, deadline };
         let session = &mut self.session;
         let mut reserved = None;
-        let reply_memory = &mut reserved;
-        let mut commands = Commands {
-            server,
-            caller: &caller,
-            ticket: &ticket,
-            deadline,
-            quotas: &quotas,
-            session,
-            reply_memory,
-        };
+        let mut commands =
+            Commands { client, quotas: &quotas, session, reply_memory: &mut reserved };
         let reply = match (commands.queue(&words), call) {
             (Some(reply), _) => {
                 operation = RedisOperation::Other;
@@ -373,8 +364,6 @@ impl Connection {
                 let reads = run.len() - writes;
                 self.pipelines_writes |= writes > 0;
 
-                let client =
-                    Transactions { server, caller: &caller, ticket: Ticket::NONE, deadline };
                 let result = Box::pin(self.execute_run(run, client, &quotas)).await;
 
                 let counts = [(RedisOperation::Write, writes), (RedisOperation::Read, reads)];
@@ -428,7 +417,7 @@ impl Connection {
     async fn execute_run(
         &mut self,
         commands: Vec<PipelinedCommand>,
-        mut client: Transactions<'_>,
+        mut client: Client<'_>,
         quotas: &Quotas,
     ) -> Result<(), End> {
         self.running = commands.len();
@@ -436,7 +425,7 @@ impl Connection {
         while self.running > 0 {
             let ticket = self.admit_round(&run).await;
             let deadline = self.deadline_after_wait(client.deadline, false);
-            let admitted = Transactions { ticket: &ticket, deadline, ..client };
+            let admitted = Client { ticket: &ticket, deadline, ..client };
             self.socket.during(pin!(ticket.run(run.round(admitted, quotas)))).await;
             drop(ticket);
 

@@ -2,16 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use kvredis::call::Eval;
 use kvredis::operation::PartialRead;
 use kvredis::pipeline::{GroupKind, MEAN_REPLY_BYTES_MAX, Unit, group_replies, group_transaction};
-use kvredis::script::ScriptId;
+use kvredis::script::Script;
 use kvredis::transaction::{Transaction, Verdict};
 use kvredis::{Call, Effect, Event, Reply};
 
-use super::errors::{request_error_reply, unexpected_result};
-use super::keys::Keys;
-use super::transactions::{Transactions, accesses_of};
+use super::client::Client;
+use super::errors::unexpected_result;
+use super::transactions::accesses_of;
 use crate::frontend::auth::Permission;
 use crate::frontend::quotas::Quotas;
 use crate::router::Site;
@@ -22,7 +21,7 @@ use crate::runtime::response_reservation::ResponseReservation;
 /// A group takes no further scripts once their texts have this size.
 const SCRIPT_BYTES_MAX: usize = 1 << 20;
 
-impl Transactions<'_> {
+impl Client<'_> {
     /// Returns the replies to the requests of the first units. The other units have had no effect.
     pub async fn execute_group(
         self,
@@ -30,8 +29,6 @@ impl Transactions<'_> {
         mut units: Vec<Unit>,
         quotas: &Quotas,
     ) -> Vec<Reply> {
-        let keys = self.keys();
-
         // The token may have changed since the group was planned.
         if !units.iter().all(|unit| self.is_allowed(unit)) {
             return Vec::new();
@@ -47,10 +44,10 @@ impl Transactions<'_> {
         }
 
         let replies = match kind {
-            GroupKind::Reads => read_group(&keys, &units, quotas).await,
+            GroupKind::Reads => read_group(self, &units, quotas).await,
             GroupKind::OneTag | GroupKind::Transaction => {
                 let resolved = self.resolve_scripts(&mut units).await;
-                self.write_group(&keys, kind, &units[..resolved]).await
+                self.write_group(kind, &units[..resolved]).await
             }
         };
         grant.refund_from(count_executed(&units, replies.len()));
@@ -72,7 +69,8 @@ impl Transactions<'_> {
         for (index, unit) in units.iter_mut().enumerate() {
             for (call, step) in &mut unit.commands {
                 let Call::Eval(eval) = &*call else { continue };
-                if !resolved.insert(script_id(eval)) {
+                let id = eval.script.as_ref().map_or_else(|id| *id, Script::id);
+                if !resolved.insert(id) {
                     continue;
                 }
                 if bytes >= SCRIPT_BYTES_MAX || self.resolve(call, step).await.is_err() {
@@ -84,18 +82,18 @@ impl Transactions<'_> {
         units.len()
     }
 
-    async fn write_group(self, keys: &Keys<'_>, kind: GroupKind, units: &[Unit]) -> Vec<Reply> {
+    async fn write_group(self, kind: GroupKind, units: &[Unit]) -> Vec<Reply> {
         if units.is_empty() {
             return Vec::new();
         }
-        let scopes = self.caller.token().map(|(_, token)| token.scopes.clone());
+        let Ok(scopes) = self.scopes() else { return Vec::new() };
         let transaction = Transaction { scopes, ..group_transaction(units) };
         let steps = transaction.steps.len();
         let may_end_early = !transaction.segments.is_empty();
 
         let site = if kind == GroupKind::OneTag { Site::Leader } else { Site::HereOnce };
         let verdict =
-            self.server.transactions.transact(transaction, site, keys.options, self.ticket).await;
+            self.server.transactions.transact(transaction, site, self.options(), self.ticket).await;
 
         let result = match verdict {
             Ok(Verdict::Committed(replies))
@@ -111,7 +109,7 @@ impl Transactions<'_> {
                 | Verdict::Contended,
             ) => return Vec::new(),
             Err(error) if error.outcome() == Outcome::NotApplied => return Vec::new(),
-            Err(error) => Err(request_error_reply(keys.frontend, error)),
+            Err(error) => Err(self.failure(error)),
         };
         group_replies(units, result)
     }
@@ -127,15 +125,8 @@ fn count_executed(units: &[Unit], replies: usize) -> usize {
     units.iter().take_while(has_replies).count()
 }
 
-fn script_id(eval: &Eval) -> ScriptId {
-    match &eval.script {
-        Ok(script) => script.id(),
-        Err(id) => *id,
-    }
-}
-
 /// Reads the commands' keys at one instant. Returns the replies up to the first key that was omitted.
-async fn read_group(keys: &Keys<'_>, units: &[Unit], quotas: &Quotas) -> Vec<Reply> {
+async fn read_group(client: Client<'_>, units: &[Unit], quotas: &Quotas) -> Vec<Reply> {
     let commands: Vec<_> = units.iter().map_while(Unit::operation).collect();
     let needs_whole_values =
         commands.iter().all(|operation| PartialRead::of(&operation.kind).is_none());
@@ -146,9 +137,9 @@ async fn read_group(keys: &Keys<'_>, units: &[Unit], quotas: &Quotas) -> Vec<Rep
         response: Some(ResponseReservation::new(&quotas.responses)),
         ..Read::of(commands.iter().map(|operation| operation.key.clone()))
     };
-    let Ok(items) = keys.read_list(read).await else { return Vec::new() };
+    let Ok(items) = client.read_list(read).await else { return Vec::new() };
 
-    let context = keys.context();
+    let context = client.context();
     let mut replies = Vec::with_capacity(commands.len());
     // A reply can be much larger than its value, for example if it repeats a field.
     let mut bytes_left = commands.len() * MEAN_REPLY_BYTES_MAX;

@@ -9,21 +9,16 @@ use kvcore::Level;
 use kvcore::partition::{Limits, Record, RecordHead, Write, WriteOutcome};
 use kvcore::routing::writes::{Mode, WriteRequest};
 use kvredis::call::MultiSet;
-use kvredis::multi::CrossTag;
 use kvredis::operation::{OperationKind, PartialRead};
-use kvredis::{Context, Effect, Event, FailureKind, Operation, Reply};
+use kvredis::{Effect, Event, FailureKind, Operation, Reply};
 
-use super::errors::{
-    api_error_reply, merge_parts, no_reply_memory, request_error_reply, unexpected_result,
-};
-use crate::admission::Ticket;
-use crate::frontend::auth::{Caller, Permission};
+use super::client::Client;
+use super::errors::{merge_parts, no_reply_memory, unexpected_result};
+use crate::frontend::auth::Permission;
 use crate::frontend::quotas::Quotas;
 use crate::frontend::response_memory::ResponseMemory;
-use crate::frontend::state::Frontend;
 use crate::legacy::atomic::fits_level_18;
 use crate::replica::sizes::check_key;
-use crate::router::RequestOptions;
 use crate::router::reads::{Charge, Item, Items, Omit, Part, Read};
 use crate::rpc::error::RequestError;
 use crate::rpc::excerpt::Wanted;
@@ -32,43 +27,7 @@ use crate::runtime::memory::Permit;
 /// The maximum number of parts of a split command that are written concurrently.
 pub const CONCURRENT_PARTS_MAX: usize = 128;
 
-/// Access to keys for one command, with its caller, deadline and ticket.
-pub struct Keys<'a> {
-    pub frontend: &'a Frontend,
-    pub caller: &'a Caller,
-    pub options: RequestOptions,
-    pub ticket: &'a Ticket,
-}
-
-impl<'a> Keys<'a> {
-    /// Starts a new timeout.
-    pub fn new(frontend: &'a Frontend, caller: &'a Caller, ticket: &'a Ticket) -> Self {
-        Self::until(frontend, caller, ticket, Instant::now() + frontend.limits().redis_timeout())
-    }
-
-    pub fn until(
-        frontend: &'a Frontend,
-        caller: &'a Caller,
-        ticket: &'a Ticket,
-        deadline: Instant,
-    ) -> Self {
-        Self { frontend, caller, options: RequestOptions { direct: false, deadline }, ticket }
-    }
-
-    pub fn context(&self) -> Context {
-        let now_ms = self.frontend.service().clock_ms();
-        let value_bytes_max = self.frontend.limits().value_bytes_max;
-        Context { now_ms, value_bytes_max }
-    }
-
-    /// Checks the caller's permissions.
-    pub fn require<'b>(
-        &self,
-        needs: impl IntoIterator<Item = Permission<'b>>,
-    ) -> Result<(), Reply> {
-        needs.into_iter().try_for_each(|need| self.caller.require(need)).map_err(api_error_reply)
-    }
-
+impl Client<'_> {
     /// Checks the caller's access to an operation's key.
     pub fn require_operation(&self, operation: &Operation) -> Result<(), Reply> {
         let read = operation.reads().then_some(Permission::Read(&operation.key));
@@ -79,10 +38,10 @@ impl<'a> Keys<'a> {
     /// Checks access and executes an operation on one key.
     pub async fn execute_one(&self, operation: Operation) -> Result<Reply, Reply> {
         self.require_operation(&operation)?;
-        self.execute_unchecked(operation).await
+        self.resume(&operation, Event::Start).await
     }
 
-    /// Like [`Keys::execute_one`], for a read-only operation. Stores the memory reserved for a
+    /// Like [`Client::execute_one`], for a read-only operation. Stores the memory reserved for a
     /// large reply in `reserved`.
     pub async fn read_one(
         &self,
@@ -91,65 +50,53 @@ impl<'a> Keys<'a> {
         reserved: &mut Option<Permit>,
     ) -> Result<Reply, Reply> {
         self.require_operation(&operation)?;
-        let limits = self.frontend.limits();
-        let memory = ResponseMemory::new(&quotas.responses, limits, 1, self.options.deadline);
+        let memory = self.response_memory(quotas, 1);
         let read = || self.resume(&operation, Event::Start);
         let reply = read_within(&memory, read, Reply::value_bytes).await;
         *reserved = memory.into_share();
         reply
     }
 
-    /// Like [`Keys::execute_one`], without checking the caller's access.
-    pub async fn execute_unchecked(&self, operation: Operation) -> Result<Reply, Reply> {
-        self.resume(&operation, Event::Start).await
+    /// Returns the memory for a reply that is read in this many parts.
+    pub fn response_memory<'q>(&self, quotas: &'q Quotas, parts: usize) -> ResponseMemory<'q> {
+        ResponseMemory::new(&quotas.responses, self.server.frontend.limits(), parts, self.deadline)
     }
 
-    async fn resume(&self, operation: &Operation, event: Event) -> Result<Reply, Reply> {
+    /// Continues an operation after an event, without checking the caller's access.
+    pub async fn resume(&self, operation: &Operation, event: Event) -> Result<Reply, Reply> {
         if let Some(read) = PartialRead::of(&operation.kind) {
             let read = Read { part: Part::Reply(read), ..Read::of([operation.key.clone()]) };
             let item = self.read_list(read).await?.value.pop();
             return item.and_then(Item::into_reply).ok_or_else(unexpected_result);
         }
 
-        let only_changes_expiry = matches!(operation.kind, OperationKind::Expire(..));
         let mut effect = operation.next(event, &self.context());
         loop {
             let event = match effect {
                 Effect::Reply(reply) => return Ok(reply),
-                Effect::Read if only_changes_expiry => {
-                    Event::Read(self.read_metadata(operation.key.clone()).await?)
+                Effect::Read => {
+                    let mut read = Read::of([operation.key.clone()]);
+                    if matches!(operation.kind, OperationKind::Expire(..)) {
+                        read.part = Part::Excerpt(Wanted::METADATA);
+                    }
+                    Event::Read(self.read_list(read).await?.only_record().value)
                 }
-                Effect::Read => Event::Read(self.read(operation.key.clone()).await?),
-                Effect::Write(writes) => {
-                    let outcome = self.write_atomically(writes).await?;
-                    Event::of(outcome).ok_or_else(unexpected_result)?
-                }
+                Effect::Write(writes) => self.write_atomically(writes).await?,
             };
             effect = operation.next(event, &self.context());
-            if !matches!(effect, Effect::Reply(_)) && Instant::now() >= self.options.deadline {
+            if !matches!(effect, Effect::Reply(_)) && Instant::now() >= self.deadline {
                 // Every attempt lost a race with a concurrent write.
-                return Err(request_error_reply(self.frontend, RequestError::Contended));
+                return Err(self.failure(RequestError::Contended));
             }
         }
     }
 
-    /// Performs a linearizable read.
-    pub async fn read(&self, key: Bytes) -> Result<Option<Record>, Reply> {
-        Ok(self.read_list(Read::of([key])).await?.only_record().value)
-    }
-
-    /// Like [`Keys::read`], but the value is left out.
-    pub async fn read_metadata(&self, key: Bytes) -> Result<Option<Record>, Reply> {
-        let read = Read { part: Part::Excerpt(Wanted::METADATA), ..Read::of([key]) };
-        Ok(self.read_list(read).await?.only_record().value)
-    }
-
     /// Executes a read, without checking the caller's access.
     pub async fn read_list(&self, read: Read) -> Result<Items, Reply> {
-        match self.frontend.service().read(read, self.options, self.ticket).await {
+        match self.service().read(read, self.options(), self.ticket).await {
             Ok(items) => Ok(items),
             Err(RequestError::ReadTooLarge) => Err(Reply::too_large()),
-            Err(error) => Err(request_error_reply(self.frontend, error)),
+            Err(error) => Err(self.failure(error)),
         }
     }
 
@@ -184,23 +131,23 @@ impl<'a> Keys<'a> {
     }
 
     /// Executes a write, without checking the caller's access.
-    pub async fn write(&self, request: WriteRequest) -> Result<WriteOutcome, Reply> {
-        let served = self.frontend.service().write(request, self.options, self.ticket).await;
-        Ok(served.map_err(|error| request_error_reply(self.frontend, error))?.value)
+    async fn write(&self, request: WriteRequest) -> Result<WriteOutcome, Reply> {
+        let served = self.service().write(request, self.options(), self.ticket).await;
+        Ok(served.map_err(|error| self.failure(error))?.value)
     }
 
     /// Applies writes atomically, without checking the caller's access.
-    pub async fn write_atomically(&self, mut writes: Vec<Write>) -> Result<WriteOutcome, Reply> {
+    pub async fn write_atomically(&self, mut writes: Vec<Write>) -> Result<Event, Reply> {
         let request = match writes.len() {
             1 => WriteRequest::one(writes.remove(0)),
             _ => WriteRequest::new(Mode::Atomic, writes),
         };
-        self.write(request).await
+        Event::of(self.write(request).await?).ok_or_else(unexpected_result)
     }
 
     /// Executes several single-write operations on the same key in one log entry.
     pub async fn write_series(&self, operations: Vec<Operation>) -> Vec<Reply> {
-        if operations.len() == 1 || self.frontend.service().is_over_quota(&operations[0].key) {
+        if operations.len() == 1 || self.service().is_over_quota(&operations[0].key) {
             let mut replies = Vec::with_capacity(operations.len());
             for operation in operations {
                 replies.push(self.execute_one(operation).await.unwrap_or_else(|error| error));
@@ -241,28 +188,21 @@ impl<'a> Keys<'a> {
     }
 
     /// Executes `MSET` or `MSETNX`. If the command is split, the writes of each tag are atomic.
-    pub async fn multi_set(
-        &self,
-        multi_set: MultiSet,
-        cross_tag: CrossTag,
-    ) -> Result<Reply, Reply> {
+    pub async fn multi_set(&self, multi_set: MultiSet) -> Result<Reply, Reply> {
         self.require(multi_set.pairs.keys().map(|key| Permission::Write(key)))?;
         let checked = multi_set.pairs.keys().try_for_each(|key| check_key(key));
-        checked.map_err(|error| request_error_reply(self.frontend, error))?;
+        checked.map_err(|error| self.failure(error))?;
 
         let only_new = multi_set.only_new;
-        let parts = multi_set.parts(cross_tag, self.part_keys_max(cross_tag))?;
+        let parts = multi_set.parts(self.server.options.cross_tag, self.part_keys_max())?;
         for writes in &parts {
             self.check_spread(writes.iter().map(|write| &write.key))?;
         }
 
-        // A split command can have any number of parts, so each gets a timeout of its own.
-        let is_split = parts.len() > 1;
+        let count = parts.len();
         let write = |writes| async move {
-            let own = Self::new(self.frontend, self.caller, self.ticket);
-            let keys = if is_split { &own } else { self };
-            let outcome = keys.write_atomically(writes).await?;
-            Ok(MultiSet::reply(only_new, Event::of(outcome)))
+            let event = self.for_part(count).write_atomically(writes).await?;
+            Ok(MultiSet::reply(only_new, event))
         };
 
         let results = stream::iter(parts.into_iter().map(write)).buffered(CONCURRENT_PARTS_MAX);
@@ -270,9 +210,9 @@ impl<'a> Keys<'a> {
     }
 
     /// Returns how many keys an atomic part can have. Without transactions, they are in one partition.
-    pub fn part_keys_max(&self, cross_tag: CrossTag) -> usize {
-        let level = self.frontend.service().views().with(|view| Some(view?.state.level));
-        let level = level.filter(|_| cross_tag != CrossTag::Atomic);
+    pub fn part_keys_max(&self) -> usize {
+        let level = self.service().views().with(|view| Some(view?.state.level));
+        let level = level.filter(|_| !self.server.is_atomic_across_tags());
         level.map_or(Limits::ATOMIC_KEYS_MAX, Limits::atomic_keys_max)
     }
 
@@ -283,7 +223,7 @@ impl<'a> Keys<'a> {
     ) -> Result<(), Reply> {
         const MAX: usize = Limits::BATCH_MAX;
         if keys.len() > MAX
-            && let Some(view) = self.frontend.service().view()
+            && let Some(view) = self.service().view()
             && view.state.level < Level::LARGE_ATOMIC_REQUESTS
             && !fits_level_18(keys.map(|key| view.ring.partition_of(key)))
         {
@@ -314,14 +254,61 @@ pub async fn read_within<T, F: Future<Output = Result<T, Reply>>>(
 mod tests {
     use std::sync::Arc;
 
+    use futures_util::future::BoxFuture;
     use kvadmin::test_cluster::{first_view, view_of};
     use kvcore::cluster::{AccessToken, AccessTokenId, Scopes};
+    use kvredis::multi::CrossTag;
+    use kvredis::script::{Script, ScriptId};
+    use kvredis::transaction::{Transaction, Verdict};
+    use placement::PartitionId;
     use tokio::sync::watch;
 
     use super::*;
+    use crate::admission::Ticket;
+    use crate::frontend::auth::Caller;
     use crate::frontend::limits::ClientLimits;
+    use crate::frontend::state::Frontend;
     use crate::http::tests::fake::FakeNode;
     use crate::observability::metrics::Metrics;
+    use crate::rate_limits::Limiter;
+    use crate::redis::{RedisOptions, RedisServer};
+    use crate::router::{RequestOptions, Site};
+    use crate::service::TransactionService;
+
+    #[derive(Debug)]
+    struct NoTransactions;
+
+    impl TransactionService for NoTransactions {
+        fn limiter(&self) -> &Limiter {
+            unreachable!()
+        }
+
+        fn transact(
+            &self,
+            _: Transaction,
+            _: Site,
+            _: RequestOptions,
+            _: &Ticket,
+        ) -> BoxFuture<'_, Result<Verdict, RequestError>> {
+            unreachable!()
+        }
+
+        fn leads(&self, _: PartitionId) -> bool {
+            unreachable!()
+        }
+
+        fn load_script<'a>(&'a self, _: &'a Script) -> BoxFuture<'a, Result<(), Reply>> {
+            unreachable!()
+        }
+
+        fn find_script(&self, _: ScriptId) -> BoxFuture<'_, Option<Script>> {
+            unreachable!()
+        }
+
+        fn flush_scripts(&self) -> BoxFuture<'_, ()> {
+            unreachable!()
+        }
+    }
 
     #[tokio::test]
     async fn mset_requires_write_access_to_every_key() {
@@ -335,11 +322,13 @@ mod tests {
         let fake = Arc::new(FakeNode::bootstrapped());
         let metrics = Arc::new(Metrics::new());
         let frontend = Frontend::new(fake, ClientLimits::default(), metrics, stopping);
+        let options = RedisOptions { cross_tag: CrossTag::Reject, ..RedisOptions::default() };
+        let server = RedisServer::new(Arc::new(frontend), Arc::new(NoTransactions), options);
+        let client = Client::new(&server, &caller);
+
         for (second, is_allowed) in [("{t}a2", true), ("{t}b", false)] {
             let pairs = [("{t}a1".into(), "v".into()), (second.into(), "v".into())].into();
-            let (keys, multi_set) =
-                (Keys::new(&frontend, &caller, Ticket::NONE), MultiSet { pairs, only_new: false });
-            let reply = keys.multi_set(multi_set, CrossTag::Reject).await;
+            let reply = client.multi_set(MultiSet { pairs, only_new: false }).await;
             assert_eq!(reply.is_ok(), is_allowed, "{second}: {reply:?}");
         }
     }

@@ -11,14 +11,15 @@ use kvredis::call::KeyspaceCall;
 use kvredis::info::KeyCounts;
 use kvredis::operation::OperationKind;
 use kvredis::reply::REPLY_BYTES_MAX;
-use kvredis::{Database, Operation, Reply, Scan, glob, hash};
+use kvredis::{Database, Event, Operation, Reply, Scan, glob, hash};
 
-use super::errors::{api_error_reply, in_pipeline, request_error_reply};
-use super::keys::{CONCURRENT_PARTS_MAX, Keys};
-use super::serve::RedisServer;
-use crate::admission::{Cost, Ticket};
-use crate::frontend::auth::{Caller, Permission};
+use super::client::Client;
+use super::errors::{api_error_reply, in_pipeline};
+use super::keys::CONCURRENT_PARTS_MAX;
+use crate::admission::Cost;
+use crate::frontend::auth::Permission;
 use crate::observability::clients::trace;
+use crate::router::KeyPage;
 
 /// The number of keys that are matched against a pattern before the task yields.
 const KEYS_PER_YIELD: usize = 64;
@@ -27,8 +28,7 @@ const NAMES_MAX: usize = 100_000;
 
 /// Access to a whole database for one command.
 pub struct Keyspace<'a> {
-    pub server: &'a RedisServer,
-    pub keys: Keys<'a>,
+    pub client: Client<'a>,
     pub database: Database,
 }
 
@@ -55,7 +55,7 @@ impl Keyspace<'_> {
     }
 
     async fn scan(&self, scan: Scan) -> Result<Reply, Reply> {
-        let cursors = &self.server.cursors;
+        let cursors = &self.client.server.cursors;
         let after = match scan.cursor {
             0 => None,
             cursor => Some(cursors.find(cursor).ok_or_else(|| {
@@ -104,7 +104,7 @@ impl Keyspace<'_> {
 
     /// Deletes the keys of this database, or of all databases. This is not atomic.
     async fn flush(mut self, is_all: bool) -> Result<Reply, Reply> {
-        if (is_all || self.database == Database::ZERO) && !self.server.options.allows_flush {
+        if (is_all || self.database == Database::ZERO) && !self.client.server.options.allows_flush {
             return Err(Reply::unsupported(
                 "flushing database 0 also deletes the keys of HTTP clients; use FLUSHDB in a \
                  database from 1 to 15, or start the node with --redis-allow-flush",
@@ -113,7 +113,7 @@ impl Keyspace<'_> {
         let mut databases = vec![if is_all { Database::ZERO } else { self.database }];
         databases.extend(Database::with_prefixes().filter(|_| is_all));
         let prefix = databases[0].prefix();
-        self.keys.require([Permission::Read(&prefix), Permission::Write(&prefix)])?;
+        self.client.require([Permission::Read(&prefix), Permission::Write(&prefix)])?;
         for database in databases {
             self.database = database;
             self.delete_all().await.map_err(incomplete)?;
@@ -125,13 +125,13 @@ impl Keyspace<'_> {
         let mut after = None;
         loop {
             // Each page gets a new request timeout.
-            self.keys = Keys::new(self.keys.frontend, self.keys.caller, self.keys.ticket);
+            self.client.deadline = self.client.server.next_deadline();
             let Page { names, last } = self.page(&full_scan(None), after).await?;
-            let keys = &self.keys;
-            let database = self.database;
+            let Self { client, database } = *self;
             let stored = names.into_iter().map(|name| database.stored(&name));
-            let delete =
-                |key| keys.execute_unchecked(Operation { key, kind: OperationKind::Delete });
+            let delete = |key| async move {
+                client.resume(&Operation { key, kind: OperationKind::Delete }, Event::Start).await
+            };
             let deletes = stream::iter(stored.filter(|key| !is_marker(key)).map(delete));
             deletes.buffer_unordered(CONCURRENT_PARTS_MAX).try_for_each(async |_| Ok(())).await?;
             let Some(last) = last else { return Ok(()) };
@@ -140,35 +140,20 @@ impl Keyspace<'_> {
     }
 
     async fn page(&self, scan: &Scan, after: Option<Bytes>) -> Result<Page, Reply> {
-        let frontend = self.keys.frontend;
         let root = self.database.prefix();
         let pattern = scan.pattern.as_deref().unwrap_or(b"*");
         let prefix = Bytes::from([&root[..], glob::prefix(pattern)].concat());
-        self.keys.require([Permission::Read(&prefix)])?;
+        self.client.require([Permission::Read(&prefix)])?;
         trace::update(|trace| trace.key = Some(prefix.clone()));
 
         // A `TYPE` filter needs whole records.
         let keys_max = scan.count.min(PAGE_KEYS_MAX);
         let keys_only = scan.kind.is_none();
-        let range = KeyRange {
-            prefix,
-            after,
-            keys_max,
-            bytes_max: PAGE_BYTES_MAX,
-            keys_only,
-            ignores_versions: true,
-            ..KeyRange::default()
-        };
-        let order = ScanOrder::Partition;
-        let deadline = self.keys.options.deadline;
-        let listed = frontend
-            .service()
-            .list(range, order, Default::default(), deadline, self.keys.ticket)
-            .await;
-        let page = listed.map_err(|error| request_error_reply(frontend, error))?;
-        let last = page.records.last().filter(|_| page.more).map(|(key, _)| key.clone());
+        let range = KeyRange { keys_max, keys_only, ..all_keys(prefix, after) };
+        let (page, last) = list(self.client, range).await?;
+
         let mut names = Vec::new();
-        let has_databases = self.server.has_databases();
+        let has_databases = self.client.server.has_databases();
         for (index, (key, record)) in page.records.into_iter().enumerate() {
             let is_in_database = !has_databases || Database::of(&key) == self.database;
             let has_kind = scan.kind.as_ref().is_none_or(|kind| kind == hash::type_of(&record));
@@ -183,9 +168,31 @@ impl Keyspace<'_> {
     }
 }
 
+/// Returns the range for a full page of keys, without their values.
+fn all_keys(prefix: Bytes, after: Option<Bytes>) -> KeyRange {
+    KeyRange {
+        prefix,
+        after,
+        keys_max: PAGE_KEYS_MAX,
+        bytes_max: PAGE_BYTES_MAX,
+        keys_only: true,
+        ignores_versions: true,
+        ..KeyRange::default()
+    }
+}
+
+/// Returns a page, and the key after which the next page begins.
+async fn list(client: Client<'_>, range: KeyRange) -> Result<(KeyPage, Option<Bytes>), Reply> {
+    let Client { deadline, ticket, .. } = client;
+    let listed = client.service().list(range, ScanOrder::Partition, [].into(), deadline, ticket);
+    let page = listed.await.map_err(|error| client.failure(error))?;
+    let last = page.records.last().filter(|_| page.more).map(|(key, _)| key.clone());
+    Ok((page, last))
+}
+
 /// Counts the keys of each database that the caller may read in full.
-pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCounts, Reply> {
-    let frontend = &*server.frontend;
+pub async fn count_keys(client: Client<'_>) -> Result<KeyCounts, Reply> {
+    let Client { server, caller, deadline, .. } = client;
     let has_databases = server.has_databases();
     let is_readable = |prefix: &Bytes| caller.require(Permission::Read(prefix)).is_ok();
     let prefixes: Vec<Bytes> = if is_readable(&Bytes::new()) {
@@ -194,43 +201,24 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
         let databases = Database::with_prefixes().filter(|_| has_databases);
         databases.map(Database::prefix).filter(is_readable).collect()
     };
-    let keys = Keys::new(frontend, caller, Ticket::NONE);
-    let deadline = keys.options.deadline;
-    let now_ms = frontend.service().clock_ms();
+    let now_ms = client.service().clock_ms();
 
-    let admitted =
-        frontend.admit(caller, Cost::of_listing(PAGE_KEYS_MAX, 1), Instant::now(), deadline);
+    let cost = Cost::of_listing(PAGE_KEYS_MAX, 1);
+    let admitted = server.frontend.admit(caller, cost, Instant::now(), deadline);
     let ticket = admitted.await.map_err(api_error_reply)?;
+    let client = Client { ticket: &ticket, ..client };
 
     let mut counts = KeyCounts::default();
     for prefix in prefixes {
-        let keys_max = PAGE_KEYS_MAX;
-        let bytes_max = PAGE_BYTES_MAX;
-        let mut range = KeyRange {
-            prefix,
-            keys_max,
-            bytes_max,
-            keys_only: true,
-            ignores_versions: true,
-            ..KeyRange::default()
-        };
+        let mut after = None;
         loop {
-            let order = ScanOrder::Partition;
-            let listed = frontend.service().list(
-                range.clone(),
-                order,
-                Default::default(),
-                deadline,
-                &ticket,
-            );
-            let page =
-                ticket.run(listed).await.map_err(|error| request_error_reply(frontend, error))?;
+            let (page, last) = ticket.run(list(client, all_keys(prefix.clone(), after))).await?;
             for (key, record) in &page.records {
                 let database = if has_databases { Database::of(key) } else { Database::ZERO };
                 counts.add(database, record.expires_at_ms.map(|at| at.saturating_sub(now_ms)));
             }
-            let Some((last, _)) = page.records.last().filter(|_| page.more) else { break };
-            range.after = Some(last.clone());
+            let Some(last) = last else { break };
+            after = Some(last);
         }
     }
     Ok(counts)

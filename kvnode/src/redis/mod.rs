@@ -16,6 +16,7 @@
 //!   after a disconnect.
 
 mod backlog;
+mod client;
 mod commands;
 mod connection;
 mod cursors;

@@ -45,7 +45,7 @@ pub struct Multi {
     large_since: Option<Instant>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Queue {
     commands: Vec<Queued>,
     /// The number of keys that the commands name.
@@ -107,7 +107,7 @@ impl Commands<'_> {
         let database = self.session.multi.queue.as_ref()?.database;
         // Copy the arguments, which may share the connection's input buffer.
         let words: Vec<Bytes> = words.iter().map(|word| Bytes::copy_from_slice(word)).collect();
-        let call = match self.server.parse(&words, database) {
+        let call = match self.client.server.parse(&words, database) {
             Ok(Call::Control(Control::Unwatch)) => Ok(Call::Immediate(Reply::OK)),
             Ok(Call::Control(_) | Call::Session(Session::Quit | Session::Reset)) => return None,
             Err(Reply::Error(cause))
@@ -119,11 +119,10 @@ impl Commands<'_> {
             call => call,
         };
         let queued = self.push(Queued { step: Step { database, words }, call });
-        Some(
-            queued
-                .inspect_err(|_| self.session.multi.fail())
-                .map_or_else(in_pipeline, |()| Reply::status("QUEUED")),
-        )
+        if queued.is_err() {
+            self.session.multi.fail();
+        }
+        Some(queued.map_or_else(in_pipeline, |()| Reply::status("QUEUED")))
     }
 
     fn push(&mut self, queued: Queued) -> Result<(), Reply> {
@@ -134,9 +133,9 @@ impl Commands<'_> {
                 return Err(Reply::unsupported("a transaction cannot list or flush a database"));
             }
             Ok(Call::Session(Session::Select(selected))) => {
-                database = require_enabled(self.server, *selected)?
+                database = require_enabled(self.client.server, *selected)?
             }
-            Ok(call) => self.transactions().check(call)?,
+            Ok(call) => self.client.check(call)?,
             Err(_) => {}
         }
         self.reserve(queued.step.words.iter().map(|word| 128 + word.len()).sum())?;
@@ -165,7 +164,7 @@ impl Commands<'_> {
         }
         let share = multi.memory.get_or_insert_with(|| self.quotas.bodies.empty_permit());
         let may_grow =
-            multi.large_since.is_none() || !self.server.frontend.is_request_buffer_scarce();
+            multi.large_since.is_none() || !self.client.server.frontend.is_request_buffer_scarce();
         match may_grow && share.overdraw_to(multi.bytes) {
             true => Ok(()),
             false => Err(api_error_reply(body_rejection(BodyError::Overloaded))),
@@ -183,14 +182,7 @@ impl Commands<'_> {
             }
             (Control::Exec, false) => return Err(Reply::error("EXEC without MULTI")),
             (Control::Discard, false) => return Err(Reply::error("DISCARD without MULTI")),
-            (Control::Multi, false) => {
-                multi.queue = Some(Queue {
-                    commands: Vec::new(),
-                    operations: 0,
-                    database,
-                    has_failed: false,
-                });
-            }
+            (Control::Multi, false) => multi.queue = Some(Queue { database, ..Queue::default() }),
             (Control::Discard, true) | (Control::Unwatch, _) => *multi = Multi::default(),
             (Control::Watch(keys), false) => {
                 let watched = self.watch(keys).await;
@@ -202,7 +194,7 @@ impl Commands<'_> {
     }
 
     async fn watch(&mut self, keys: Vec<Bytes>) -> Result<(), Reply> {
-        self.keys().require(keys.iter().map(|key| Permission::Read(key)))?;
+        self.client.require(keys.iter().map(|key| Permission::Read(key)))?;
 
         let watched = &self.session.multi.watched;
         let new: BTreeSet<_> = keys.into_iter().filter(|key| !watched.contains_key(key)).collect();
@@ -211,7 +203,7 @@ impl Commands<'_> {
         }
         self.reserve(new.iter().map(|key| 64 + key.len()).sum())?;
 
-        let heads = self.keys().read_heads(new.into_iter().collect()).await?;
+        let heads = self.client.read_heads(new.into_iter().collect()).await?;
         for (key, head) in heads {
             let key = Bytes::copy_from_slice(&key);
             self.session.multi.watched.insert(key, Condition::unchanged_since(head));
@@ -233,22 +225,21 @@ impl Commands<'_> {
             super::connection::finished::trace_key(first);
         }
 
-        let transactions = self.transactions();
         if has_lost_watch {
             return Ok(Reply::NullArray);
         }
         for Queued { step, call } in &mut commands {
             if let Ok(parsed) = call
-                && let Err(error) = transactions.resolve(parsed, step).await
+                && let Err(error) = self.client.resolve(parsed, step).await
             {
                 *call = Err(error);
             }
         }
-        transactions.admit(commands.iter().filter_map(|queued| queued.call.as_ref().ok()))?;
-        let cross_tag = self.server.options.cross_tag;
+        self.client.admit(commands.iter().filter_map(|queued| queued.call.as_ref().ok()))?;
+        let cross_tag = self.client.server.options.cross_tag;
         let Plan { parts, scope, slots, .. } =
             Plan::new(commands, watched.into_iter().collect(), cross_tag)?;
-        let Some(mut replies) = transactions.run_all(parts, scope).await? else {
+        let Some(mut replies) = self.client.run_all(parts, scope).await? else {
             return Ok(Reply::NullArray);
         };
         let mut results = Vec::with_capacity(slots.len());

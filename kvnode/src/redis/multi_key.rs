@@ -12,9 +12,9 @@ use kvredis::multi_key::{Part, deleted, split};
 use kvredis::operation::{Lookup, OperationKind, PartialRead};
 use kvredis::{Combine, Event, Operation, Reply};
 
+use super::client::Client;
 use super::errors::{is_retryable, unexpected_result};
-use super::keys::{CONCURRENT_PARTS_MAX, Keys, read_within};
-use super::serve::RedisServer;
+use super::keys::{CONCURRENT_PARTS_MAX, read_within};
 use crate::frontend::quotas::Quotas;
 use crate::frontend::response_memory::ResponseMemory;
 use crate::router::reads::{self, Item, Omit, Read, ReadConsistency};
@@ -23,79 +23,78 @@ use crate::runtime::memory::Permit;
 /// The maximum number of parts of one command that are read concurrently.
 const PARTS_IN_FLIGHT_MAX: usize = 16;
 
-/// The executor of one multi-key command.
-pub struct MultiKey<'a> {
-    pub server: &'a RedisServer,
-    pub keys: Keys<'a>,
-}
-
-impl MultiKey<'_> {
-    /// Executes the command. Stores the memory reserved for a large reply in `reserved`.
-    pub async fn run(
+impl Client<'_> {
+    /// Executes a multi-key command. Stores the memory reserved for a large reply in `reserved`.
+    pub async fn multi_key(
         &self,
         operations: Vec<Operation>,
         combine: Combine,
         quotas: &Quotas,
         reserved: &mut Option<Permit>,
     ) -> Result<Reply, Reply> {
-        operations.iter().try_for_each(|operation| self.keys.require_operation(operation))?;
-        let cross_tag = self.server.options.cross_tag;
-        let parts = split(&operations, cross_tag, self.keys.part_keys_max(cross_tag))?;
-        parts.iter().try_for_each(|part| self.keys.check_spread(part.keys.iter()))?;
-        self.run_parts((&operations, combine), parts, quotas, reserved).await
+        operations.iter().try_for_each(|operation| self.require_operation(operation))?;
+        let mut parts = split(&operations, self.server.options.cross_tag, self.part_keys_max())?;
+        parts.iter().try_for_each(|part| self.check_spread(part.keys.iter()))?;
+        if operations.iter().any(Operation::writes) {
+            return self.delete_parts(parts).await;
+        }
+
+        let mut items = vec![Reply::Number(0); operations.len()];
+        let memory = self.response_memory(quotas, parts.len());
+        if parts.len() > 1 {
+            parts = self.read_lone_keys(parts, &mut items, &memory).await?;
+        }
+
+        let reads = parts.into_iter().map(|part| self.read_admitted(part, &memory));
+        let mut reads = stream::iter(reads).buffered(PARTS_IN_FLIGHT_MAX);
+        while let Some(read) = reads.next().await {
+            let (part, replies) = read?;
+            for (positions, reply) in part.positions.into_iter().zip(replies) {
+                positions.into_iter().for_each(|position| items[position] = reply.clone());
+            }
+        }
+        drop(reads);
+        *reserved = memory.into_share();
+
+        Ok(match combine {
+            Combine::List => Reply::Array(items),
+            Combine::Sum => combine.replies(items),
+        })
     }
 
-    async fn run_parts(
-        &self,
-        (operations, combine): (&[Operation], Combine),
-        parts: Vec<Part>,
-        quotas: &Quotas,
-        reserved: &mut Option<Permit>,
-    ) -> Result<Reply, Reply> {
-        let is_write = operations.iter().any(Operation::writes);
-        let mut items = vec![Reply::Number(0); operations.len()];
-        let limits = self.keys.frontend.limits();
-        let deadline = self.keys.options.deadline;
-        let memory = ResponseMemory::new(&quotas.responses, limits, parts.len(), deadline);
-
-        let parts = match parts.len() {
-            2.. if !is_write => self.read_lone_keys(parts, &mut items, &memory).await?,
-            _ => parts,
-        };
-
-        let results = parts.into_iter().map(|part| self.part(part, is_write, &memory));
-        let in_flight_max = if is_write { CONCURRENT_PARTS_MAX } else { PARTS_IN_FLIGHT_MAX };
-        let mut results = stream::iter(results).buffered(in_flight_max);
+    async fn delete_parts(&self, parts: Vec<Part>) -> Result<Reply, Reply> {
+        let deletes = parts.into_iter().map(|part| self.delete_part(part));
+        let mut deletes = stream::iter(deletes).buffered(CONCURRENT_PARTS_MAX);
+        let mut replies = Vec::new();
         let mut error = None;
-        while let Some(result) = results.next().await {
+        while let Some(result) = deletes.next().await {
             match result {
-                Ok((part, replies)) => {
-                    for (positions, reply) in part.positions.into_iter().zip(replies) {
-                        for position in positions {
-                            items[position] = reply.clone();
-                        }
-                    }
-                }
-                Err(failed) if !is_write => return Err(failed),
+                Ok(more) => replies.extend(more),
                 // A non-retryable error takes precedence.
                 Err(failed) if error.as_ref().is_none_or(is_retryable) => error = Some(failed),
                 Err(_) => {}
             }
         }
-        drop(results);
-        *reserved = memory.into_share();
 
-        let reply = match combine {
-            Combine::List => Reply::Array(items),
-            Combine::Sum => combine.replies(items),
-        };
-        match (error, reply) {
+        match (error, Combine::Sum.replies(replies)) {
             (Some(error), Reply::Number(sum @ 1..)) => {
                 let text = error.error_text().unwrap_or_default();
                 Err(Reply::error(format_args!("{sum} keys were removed, but not all: {text}")))
             }
             (Some(error), _) => Err(error),
             (None, reply) => Ok(reply),
+        }
+    }
+
+    async fn delete_part(&self, part: Part) -> Result<Vec<Reply>, Reply> {
+        if let Some(operation) = part.only_operation() {
+            return Ok(vec![self.resume(&operation, Event::Start).await?]);
+        }
+        match self.write_atomically(part.deletes()).await? {
+            Event::Written(results) if results.len() == part.keys.len() => {
+                Ok(results.iter().map(deleted).collect())
+            }
+            _ => Err(unexpected_result()),
         }
     }
 
@@ -118,11 +117,11 @@ impl MultiKey<'_> {
                 response: Some(memory.transit()),
                 ..Read::of(list.iter().map(|part| part.keys[0].clone()))
             };
-            let found = self.keys.read_list(read).await?.value;
+            let found = self.read_list(read).await?.value;
 
             for (part, item) in list.into_iter().zip(found) {
                 let Some(reply) = item.into_reply() else {
-                    self.keys.frontend.service().refund_read(&part.keys[0]);
+                    self.service().refund_read(&part.keys[0]);
                     rest.push(part);
                     continue;
                 };
@@ -138,78 +137,52 @@ impl MultiKey<'_> {
         Ok(rest)
     }
 
-    /// Executes a part. A read waits for memory for its values.
-    async fn part(
-        &self,
-        part: Part,
-        is_write: bool,
-        memory: &ResponseMemory<'_>,
-    ) -> Result<(Part, Vec<Reply>), Reply> {
-        let replies = match is_write {
-            true => self.request(&part, None).await?,
-            false => self.read_admitted(&part, memory).await?,
-        };
-        if replies.len() == part.positions.len() {
-            Ok((part, replies))
-        } else {
-            Err(unexpected_result())
-        }
-    }
-
+    /// Reads a part, and waits for memory for its values.
     async fn read_admitted(
         &self,
-        part: &Part,
+        part: Part,
         memory: &ResponseMemory<'_>,
-    ) -> Result<Vec<Reply>, Reply> {
-        let size = |replies: &Vec<Reply>| part.reply_bytes(replies);
+    ) -> Result<(Part, Vec<Reply>), Reply> {
         // A transaction waits for memory before it fetches large values.
         if part.keys.len() > 1
             && let Some(reserved) = memory.reservation()
         {
-            let replies = self.read(part, memory, Some(reserved.clone())).await?;
-            if memory.adopt(reserved.take(), size(&replies)) {
-                return Ok(replies);
+            let replies = self.read_part(&part, memory, Some(reserved.clone())).await?;
+            if memory.adopt(reserved.take(), part.reply_bytes(&replies)) {
+                return Ok((part, replies));
             }
         }
-        read_within(memory, || self.read(part, memory, None), size).await
+
+        let read = || self.read_part(&part, memory, None);
+        let size = |replies: &Vec<Reply>| part.reply_bytes(replies);
+        let replies = read_within(memory, read, size).await?;
+        Ok((part, replies))
     }
 
-    async fn read(
+    async fn read_part(
         &self,
         part: &Part,
         memory: &ResponseMemory<'_>,
         response: Option<Arc<dyn ResponseBuffer>>,
     ) -> Result<Vec<Reply>, Reply> {
-        let replies = self.request(part, response).await?;
-        let fits = memory.bytes() + part.reply_bytes(&replies) <= BATCH_BYTES_MAX;
-        if fits { Ok(replies) } else { Err(Reply::too_large()) }
-    }
-
-    async fn request(
-        &self,
-        part: &Part,
-        response: Option<Arc<dyn ResponseBuffer>>,
-    ) -> Result<Vec<Reply>, Reply> {
-        if let [key] = &part.keys[..] {
-            let operation = Operation { key: key.clone(), kind: part.kind.clone() };
-            return Ok(vec![self.keys.execute_unchecked(operation).await?]);
-        }
-
-        if let OperationKind::Lookup(lookup) = part.kind {
+        let OperationKind::Lookup(lookup) = part.kind else { return Err(unexpected_result()) };
+        let replies = if let Some(operation) = part.only_operation() {
+            vec![self.resume(&operation, Event::Start).await?]
+        } else {
             let read = Read {
                 part: reads::Part::Reply(PartialRead::Lookup(lookup)),
                 consistency: ReadConsistency::Snapshot,
                 response,
                 ..Read::of(part.keys.iter().cloned())
             };
-            let items = self.keys.read_list(read).await?.value;
-            return Ok(items.into_iter().filter_map(Item::into_reply).collect());
-        }
+            self.read_list(read).await?.value.into_iter().filter_map(Item::into_reply).collect()
+        };
 
-        match Event::of(self.keys.write_atomically(part.deletes()).await?) {
-            Some(Event::Written(results)) => Ok(results.iter().map(deleted).collect()),
-            _ => Err(unexpected_result()),
+        if replies.len() != part.keys.len() {
+            return Err(unexpected_result());
         }
+        let fits = memory.bytes() + part.reply_bytes(&replies) <= BATCH_BYTES_MAX;
+        if fits { Ok(replies) } else { Err(Reply::too_large()) }
     }
 }
 

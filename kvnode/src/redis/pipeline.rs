@@ -11,9 +11,8 @@ use kvredis::pipeline::share_entry;
 use kvredis::transaction::Step;
 use kvredis::{Operation, Reply};
 
+use super::client::Client;
 use super::errors::{no_reply_memory, reply_dropped};
-use super::keys::Keys;
-use super::transactions::Transactions;
 use super::unexecuted::Cause;
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
 use crate::frontend::quotas::Quotas;
@@ -70,7 +69,7 @@ struct Tag {
 }
 
 struct Round<'a> {
-    client: Transactions<'a>,
+    client: Client<'a>,
     quotas: &'a Quotas,
     next: usize,
     /// Whether later replies hold memory, which is released only after the next reply has been
@@ -96,7 +95,7 @@ impl Run {
     }
 
     /// Executes one round, which includes the command whose reply is due next.
-    pub async fn round(&mut self, client: Transactions<'_>, quotas: &Quotas) {
+    pub async fn round(&mut self, client: Client<'_>, quotas: &Quotas) {
         let held = self.replies.values().filter_map(|(_, memory)| memory.as_ref());
         let held: usize = held.map(Permit::bytes).sum();
         let next = self.next;
@@ -164,7 +163,7 @@ impl Round<'_> {
 
             if first.is_one_write() {
                 let (positions, writes) = tag.take_series(position, first);
-                let written = self.keys().write_series(writes).await;
+                let written = self.client.write_series(writes).await;
                 let counted = written.into_iter().map(|reply| (reply, None));
                 replies.extend(positions.into_iter().zip(counted));
             } else if first.writes() {
@@ -188,12 +187,12 @@ impl Round<'_> {
     async fn read(&self, position: usize, read: Operation) -> Option<CountedReply> {
         if position == self.next && !self.holds_memory {
             let mut reserved = None;
-            let reply = Box::pin(self.keys().read_one(read, self.quotas, &mut reserved)).await;
+            let reply = Box::pin(self.client.read_one(read, self.quotas, &mut reserved)).await;
             let reply = reply.unwrap_or_else(|error| error);
             return Some(reserve_reply_memory(reply, false, self.quotas, reserved));
         }
 
-        let reply = self.keys().execute_one(read).await.unwrap_or_else(|error| error);
+        let reply = self.client.execute_one(read).await.unwrap_or_else(|error| error);
         let bytes = reply.value_bytes();
         if position == self.next || bytes <= LARGE_RESPONSE_BYTES {
             return Some(reserve_reply_memory(reply, false, self.quotas, None));
@@ -205,10 +204,6 @@ impl Round<'_> {
         }
         let memory = self.quotas.responses.try_admit(bytes)?;
         Some((reply, Some(memory)))
-    }
-
-    fn keys(&self) -> Keys<'_> {
-        self.client.keys()
     }
 }
 

@@ -10,6 +10,7 @@ use kvcore::cluster::AccessTokenId;
 use kvredis::info::KeyCounts;
 use kvredis::{Database, Protocol, REDIS_VERSION, Reply, call};
 
+use super::client::Client;
 use super::errors::{NOAUTH, api_error_reply};
 use super::keyspace::count_keys;
 use super::multi::Multi;
@@ -117,7 +118,7 @@ impl Session {
             }
             call::Session::Info(sections) => {
                 let counts = match KeyCounts::are_requested(&sections) {
-                    true => match count_keys(server, &self.caller(frontend)).await {
+                    true => match count_keys(Client::new(server, &self.caller(frontend))).await {
                         Err(error) if sections.len() == 1 => return Err(error),
                         // Omit the key counts. The other sections do not depend on any partition.
                         counts => counts.ok(),

@@ -1,38 +1,23 @@
 //! Runs commands as transactions, and manages scripts.
 
-use std::time::Instant;
-
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use kvcore::cluster::Scopes;
 use kvredis::call::ScriptCall;
 use kvredis::multi::CrossTag;
 use kvredis::script::no_script;
 use kvredis::transaction::{Scope, Step, Transaction, Verdict};
 use kvredis::{Call, Reply, strings};
 
-use super::errors::{api_error_reply, merge_parts, request_error_reply, unexpected_result};
-use super::keys::{CONCURRENT_PARTS_MAX, Keys};
-use super::serve::RedisServer;
-use crate::admission::Ticket;
-use crate::frontend::auth::{Caller, Permission};
+use super::client::Client;
+use super::errors::{merge_parts, unexpected_result};
+use super::keys::CONCURRENT_PARTS_MAX;
+use crate::frontend::auth::Permission;
 use crate::rate_limits::Access;
 use crate::replica::sizes::check_key;
 use crate::router::Site;
 
-/// Runs transactions on behalf of a caller.
-#[derive(Clone, Copy)]
-pub struct Transactions<'a> {
-    pub server: &'a RedisServer,
-    pub caller: &'a Caller,
-    pub ticket: &'a Ticket,
-    pub deadline: Instant,
-}
-
-impl<'a> Transactions<'a> {
-    pub fn keys(self) -> Keys<'a> {
-        Keys::until(&self.server.frontend, self.caller, self.ticket, self.deadline)
-    }
-
+impl Client<'_> {
     /// Checks the keys that a call names, and the caller's access to them. The leader checks the
     /// keys that a script uses.
     pub fn check(self, call: &Call) -> Result<(), Reply> {
@@ -41,17 +26,23 @@ impl<'a> Transactions<'a> {
             if token.is_some_and(|(_, token)| !used.is_allowed(&token.scopes)) {
                 return Err(Reply::Error(strings::FORBIDDEN.to_owned()));
             }
-            check_key(used.key)
-                .map_err(|error| request_error_reply(&self.server.frontend, error))?;
+            check_key(used.key).map_err(|error| self.failure(error))?;
         }
         Ok(())
+    }
+
+    /// Returns the scopes for a transaction. Rejects a revoked token here: it has no scopes, and a
+    /// transaction without scopes is unrestricted.
+    pub fn scopes(self) -> Result<Option<Scopes>, Reply> {
+        self.require([Permission::AnyToken])?;
+        Ok(self.caller.token().map(|(_, token)| token.scopes.clone()))
     }
 
     /// Counts the keys of calls against the rate limits.
     pub fn admit<'c>(self, calls: impl Iterator<Item = &'c Call>) -> Result<(), Reply> {
         let accesses: Vec<_> = calls.flat_map(accesses_of).collect();
         let admitted = self.server.transactions.limiter().admit(accesses.iter().copied());
-        admitted.map_err(|error| request_error_reply(&self.server.frontend, error.into()))
+        admitted.map_err(|error| self.failure(error))
     }
 
     /// Caches the script of an `EVAL`, or turns an `EVALSHA` into an `EVAL`, because the leader may
@@ -86,10 +77,8 @@ impl<'a> Transactions<'a> {
         self.admit([&call].into_iter())?;
         let anchor = call.key_uses().first().map(|used| used.key.clone());
         let transaction = Transaction { anchor, steps: vec![step], ..Transaction::default() };
-        self.run(transaction, scope)
-            .await?
-            .and_then(|mut replies| replies.pop())
-            .ok_or_else(unexpected_result)
+        let replies = self.run(transaction, scope).await?;
+        replies.and_then(|mut replies| replies.pop()).ok_or_else(unexpected_result)
     }
 
     /// Runs the parts of a `MULTI` concurrently. Returns the replies of each part, or `None` if a
@@ -99,16 +88,10 @@ impl<'a> Transactions<'a> {
         parts: Vec<Transaction>,
         scope: Scope,
     ) -> Result<Option<Vec<Vec<Reply>>>, Reply> {
-        // A split transaction can have any number of parts, so each gets a timeout of its own.
-        let is_split = parts.len() > 1;
-        let run = |part| {
-            let deadline = if is_split { self.server.next_deadline() } else { self.deadline };
-            Self { deadline, ..self }.run(part, scope)
-        };
-        let results = stream::iter(parts.into_iter().map(run));
-        Ok(merge_parts(results.buffered(CONCURRENT_PARTS_MAX).collect().await)?
-            .into_iter()
-            .collect())
+        let count = parts.len();
+        let runs = parts.into_iter().map(|part| self.for_part(count).run(part, scope));
+        let results = stream::iter(runs).buffered(CONCURRENT_PARTS_MAX).collect().await;
+        Ok(merge_parts(results)?.into_iter().collect())
     }
 
     /// Runs a transaction on one tag on its leader, and any other transaction on this node.
@@ -117,23 +100,17 @@ impl<'a> Transactions<'a> {
         mut transaction: Transaction,
         scope: Scope,
     ) -> Result<Option<Vec<Reply>>, Reply> {
-        let frontend = &self.server.frontend;
         let service = &self.server.transactions;
+        transaction.scopes = self.scopes()?;
 
-        // Reject a revoked token here: it has no scopes, and a transaction without scopes is
-        // unrestricted.
-        self.caller.require(Permission::AnyToken).map_err(api_error_reply)?;
-        transaction.scopes = self.caller.token().map(|(_, token)| token.scopes.clone());
-
-        let options = self.keys().options;
-        let failed = |error| request_error_reply(frontend, error);
+        let options = self.options();
         let may_span_tags = || self.server.is_atomic_across_tags();
         let mut site = if scope == Scope::OneTag { Site::Leader } else { Site::Here(scope) };
 
         loop {
             let verdict = service.transact(transaction.clone(), site, options, self.ticket).await;
             let has_one_tag = !matches!(site, Site::Here(Scope::AnyKeys));
-            site = match verdict.map_err(failed)? {
+            site = match verdict.map_err(|error| self.failure(error))? {
                 verdict if has_one_tag && verdict.has_second_tag() && may_span_tags() => {
                     Site::Here(Scope::AnyKeys)
                 }
@@ -147,10 +124,8 @@ impl<'a> Transactions<'a> {
                 }
                 Verdict::NeedsAnchor(key) => {
                     let accesses = [Access::Read, Access::Write].map(|access| (&key[..], access));
-                    service
-                        .limiter()
-                        .admit(accesses.into_iter())
-                        .map_err(|it| failed(it.into()))?;
+                    let admitted = service.limiter().admit(accesses.into_iter());
+                    admitted.map_err(|error| self.failure(error))?;
                     transaction.anchor = Some(key);
                     Site::Leader
                 }
@@ -180,7 +155,7 @@ impl<'a> Transactions<'a> {
             }
             ScriptCall::Flush => {
                 // The cache is shared by all clients.
-                self.caller.require(Permission::Write(b"")).map_err(api_error_reply)?;
+                self.require([Permission::Write(b"")])?;
                 scripts.flush_scripts().await;
                 Ok(Reply::OK)
             }

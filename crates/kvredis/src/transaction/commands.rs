@@ -208,7 +208,7 @@ impl Executor<'_, '_> {
                     self.workspace.expect_reads(multi_set.pairs.keys());
                 }
                 let written = self.write(multi_set.writes())?;
-                Ok(written.map_or_else(|error| error, |it| MultiSet::reply(only_new, Some(it))))
+                Ok(written.map_or_else(|error| error, |it| MultiSet::reply(only_new, it)))
             }
             Call::CopyOrRename(copy_or_rename) => self.copy_or_rename(copy_or_rename),
             Call::Session(_)

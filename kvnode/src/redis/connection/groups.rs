@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvredis::call::Control;
 use kvredis::pipeline::{Group, GroupKind, MEAN_REPLY_BYTES_MAX, Unit};
 use kvredis::transaction::Step;
 use kvredis::{Call, Reply};
@@ -12,7 +13,7 @@ use super::Connection;
 use super::plan::LOOK_AHEAD_BYTES;
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
 use crate::observability::metrics::RedisOperation;
-use crate::redis::transactions::Transactions;
+use crate::redis::client::Client;
 
 impl Connection {
     /// Executes the group that begins with the current command. Returns `false` if that command must
@@ -22,7 +23,7 @@ impl Connection {
         group: Group,
         current: &Call,
         words: &[Bytes],
-        client: Transactions<'_>,
+        client: Client<'_>,
     ) -> bool {
         let started = Instant::now();
 
@@ -56,7 +57,7 @@ impl Connection {
         let count = operations.len();
         self.skip_requests(count - 1);
         self.running = count;
-        let client = Transactions { ticket: &ticket, deadline, ..client };
+        let client = Client { ticket: &ticket, deadline, ..client };
         let quotas = self.quotas();
         let executed = client.execute_group(group.kind, units, &quotas);
         let replies = self.socket.during(pin!(ticket.run(executed))).await;
@@ -128,6 +129,12 @@ impl Connection {
     }
 }
 
+/// Returns whether the first command of a group that had no effect still runs alone.
+pub(super) fn runs_after_its_group(call: &Call, now: Instant, deadline: Instant) -> bool {
+    // If `MULTI` failed, its commands would run outside the transaction.
+    now < deadline || matches!(call, Call::Control(Control::Multi))
+}
+
 /// Returns how each request of some units is counted.
 fn operations_of(units: &[Unit]) -> Vec<RedisOperation> {
     let mut operations = Vec::with_capacity(units.len());
@@ -137,4 +144,29 @@ fn operations_of(units: &[Unit]) -> Vec<RedisOperation> {
         operations.push(if is_write { RedisOperation::Write } else { RedisOperation::Read });
     }
     operations
+}
+
+#[cfg(test)]
+mod tests {
+    use kvredis::{Database, Origin};
+
+    use super::*;
+
+    fn runs(line: &'static str, now: Instant, deadline: Instant) -> bool {
+        let words: Vec<_> = line.split(' ').map(Bytes::from).collect();
+        let call = kvredis::parse(&words, Origin { now_ms: 0, database: Database::ZERO }).unwrap();
+        assert!(Unit::can_begin_with(&call), "{line}");
+        runs_after_its_group(&call, now, deadline)
+    }
+
+    #[test]
+    fn only_multi_runs_after_its_group_has_used_up_the_timeout() {
+        let start = Instant::now();
+        let deadline = start + Duration::from_secs(1);
+
+        for line in ["multi", "get a", "set a 1", "mset a 1", "eval code 1 a"] {
+            assert!(runs(line, start, deadline), "{line}");
+            assert_eq!(runs(line, deadline, deadline), line == "multi", "{line}");
+        }
+    }
 }

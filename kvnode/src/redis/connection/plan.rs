@@ -16,10 +16,9 @@ use retry::Backoff;
 
 use super::Connection;
 use super::input::READ_BYTES_MAX;
-use crate::admission::Ticket;
 use crate::frontend::auth::Caller;
+use crate::redis::client::Client;
 use crate::redis::pipeline::Pipeline;
-use crate::redis::transactions::Transactions;
 use crate::runtime::memory::Permit;
 
 /// The fewest commands that a plan looks at, after groups have failed.
@@ -191,8 +190,7 @@ impl Connection {
         let server = &*self.server;
         let service = server.frontend.service();
         let Some(view) = service.view() else { return Vec::new() };
-        let deadline = server.next_deadline();
-        let client = Transactions { server, caller, ticket: Ticket::NONE, deadline };
+        let client = Client::new(server, caller);
         let has_segments = view.state.level >= Level::PIPELINED_TRANSACTIONS;
 
         let exceeds_quota = |unit: &Unit| match unit.operation() {
