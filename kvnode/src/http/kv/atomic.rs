@@ -1,4 +1,4 @@
-//! The limit and the response that atomic batches and transactions share.
+//! Executes atomic batches and transactions: either all operations are applied or none.
 
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -7,85 +7,85 @@ use kvapi::batch::{ATOMIC_BYTES_MAX, BatchAnswer, OpResult};
 use kvapi::headers::KV_IDEMPOTENT_REPLAY;
 use kvapi::{Problem, ProblemCode};
 use kvcore::partition::{StoredResult, Write, WriteOutcome, WriteResult};
+use kvcore::routing::writes::{Mode, WriteRequest};
 
-use super::operations::{failure, op_result, request_problem, unexpected_outcome};
+use super::operations::{Operations, failure, op_result, request_problem, unexpected_outcome};
 use super::writes::{idempotency_problem, problem_of, value_missing};
 use crate::frontend::rejection::{ApiError, reject, response_buffer_full};
 use crate::http::server::app::App;
-use crate::http::server::raw_values::Format;
 use crate::http::server::responses;
-use crate::router::Served;
-use crate::rpc::error::RequestError;
-use crate::runtime::memory::Permit;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    Batch,
-    Transaction,
-}
+use crate::runtime::memory::{Permit, Pool};
+use crate::runtime::response_reservation::ResponseReservation;
 
 /// What the response needs to know about operations that take effect together.
-pub(super) struct Atomic {
-    kind: Kind,
+struct Atomic {
+    is_transaction: bool,
     /// Each operation's key, and whether it writes that key.
     keys: Vec<(Bytes, bool)>,
-    is_idempotent: bool,
+}
+
+/// Executes the operations, and charges the values of the response to `quota`.
+pub(super) async fn execute(
+    app: &App,
+    operations: Operations,
+    quota: &Pool,
+) -> Result<Response, ApiError> {
+    let Operations { mode, writes, stamp, options, ticket, response_format: format, .. } =
+        operations;
+    let Some(first) = writes.first() else {
+        return Ok(
+            responses::document(app, BatchAnswer::default(), format, quota.empty_permit()).await
+        );
+    };
+    let is_idempotent = first.idempotency_key.is_some();
+    let is_transaction = mode == Mode::Transaction;
+
+    let bytes: usize = writes.iter().map(Write::size).sum();
+    if bytes > ATOMIC_BYTES_MAX {
+        let name = if is_transaction { "transaction" } else { "atomic batch" };
+        let detail = format!("the {name} is {bytes} bytes; the limit is {ATOMIC_BYTES_MAX}");
+        return Err(reject(ProblemCode::ValueTooLarge, detail));
+    }
+    let keys = writes.iter().map(|it| (it.key.clone(), it.action.changes_key())).collect();
+    let atomic = Atomic { is_transaction, keys };
+
+    let reserved = ResponseReservation::new(quota);
+    let request =
+        WriteRequest { stamp, response: Some(reserved.clone()), ..WriteRequest::new(mode, writes) };
+    let served = ticket.run(app.service().write(request, options, &ticket)).await;
+    let served = served.map_err(|error| request_problem(app, error, is_idempotent))?;
+    let with_origin = |problem: Problem| {
+        ApiError::from(problem.with_partition(served.partition).with_epoch(served.epoch))
+    };
+
+    let (mut response, is_replay) = match served.value {
+        WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_replay } => {
+            let mut share = reserved.take();
+            let results = atomic.op_results(results, is_replay, &mut share);
+            (responses::document(app, BatchAnswer { results }, format, share).await, is_replay)
+        }
+        WriteOutcome::Completed {
+            stored_result: StoredResult::BatchAborted { position, result },
+            is_replay,
+        } => (with_origin(atomic.problem(position, &result)).into_response(), is_replay),
+        WriteOutcome::Rejected(rejection) => {
+            let mut problem = idempotency_problem(rejection);
+            if is_transaction && problem.code == ProblemCode::IdempotencyKeyReused {
+                problem.detail =
+                    "the `Idempotency-Key` was already used for different operations".into();
+            }
+            return Err(with_origin(problem));
+        }
+        other => return Err(unexpected_outcome(&other).into()),
+    };
+
+    if is_replay {
+        response.headers_mut().insert(KV_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
+    }
+    Ok(response)
 }
 
 impl Atomic {
-    /// Fails if the operations exceed the size limit.
-    pub fn new(kind: Kind, writes: &[Write], is_idempotent: bool) -> Result<Self, ApiError> {
-        let bytes: usize = writes.iter().map(Write::size).sum();
-        if bytes > ATOMIC_BYTES_MAX {
-            let name = if kind == Kind::Batch { "atomic batch" } else { "transaction" };
-            let detail = format!("the {name} is {bytes} bytes; the limit is {ATOMIC_BYTES_MAX}");
-            return Err(reject(ProblemCode::ValueTooLarge, detail));
-        }
-        let keys = writes.iter().map(|it| (it.key.clone(), it.action.changes_key())).collect();
-        Ok(Self { kind, keys, is_idempotent })
-    }
-
-    /// Builds the response, whose values are charged to `share`.
-    pub async fn respond(
-        self,
-        app: &App,
-        served: Result<Served<WriteOutcome>, RequestError>,
-        format: Format,
-        mut share: Permit,
-    ) -> Result<Response, ApiError> {
-        let served = served.map_err(|error| request_problem(app, error, self.is_idempotent))?;
-        let with_origin = |problem: Problem| {
-            ApiError::from(problem.with_partition(served.partition).with_epoch(served.epoch))
-        };
-
-        let (mut response, is_replay) = match served.value {
-            WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_replay } => {
-                let results = self.op_results(results, is_replay, &mut share);
-                (responses::document(app, BatchAnswer { results }, format, share).await, is_replay)
-            }
-            WriteOutcome::Completed {
-                stored_result: StoredResult::BatchAborted { position, result },
-                is_replay,
-            } => (with_origin(self.problem(position, &result)).into_response(), is_replay),
-            WriteOutcome::Rejected(rejection) => {
-                let mut problem = idempotency_problem(rejection);
-                if self.kind == Kind::Transaction
-                    && problem.code == ProblemCode::IdempotencyKeyReused
-                {
-                    problem.detail =
-                        "the `Idempotency-Key` was already used for different operations".into();
-                }
-                return Err(with_origin(problem));
-            }
-            other => return Err(unexpected_outcome(&other).into()),
-        };
-
-        if is_replay {
-            response.headers_mut().insert(KV_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
-        }
-        Ok(response)
-    }
-
     fn op_results(
         &self,
         results: Vec<WriteResult>,
@@ -94,7 +94,7 @@ impl Atomic {
     ) -> Vec<OpResult> {
         let mut charged = 0;
         let convert = |(result, (_, is_written)): (WriteResult, &(Bytes, bool))| {
-            if (self.kind == Kind::Transaction || is_replay) && result == WriteResult::ReadSkipped {
+            if (self.is_transaction || is_replay) && result == WriteResult::ReadSkipped {
                 return failure(value_missing());
             }
             let op_result = op_result(result, is_replay);
@@ -112,7 +112,7 @@ impl Atomic {
             // The version that this operation saw was discarded with the other operations.
             problem.etag = None;
             if matches!(result, WriteResult::ConditionFailed(_)) {
-                let name = if self.kind == Kind::Batch { "batch" } else { "transaction" };
+                let name = if self.is_transaction { "transaction" } else { "batch" };
                 problem.detail = format!("an earlier operation in the {name} writes the key");
             }
         }

@@ -6,31 +6,25 @@ mod read_permits;
 
 use std::sync::Arc;
 
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::response::Response;
-use http::{Extensions, HeaderMap};
+use http::Extensions;
 use kvapi::batch::{BATCH_PATH, BatchAnswer, BatchRequest, OpResult, is_for_now};
 use kvapi::txn::TXN_PATH;
 use kvapi::{Outcome, Problem, ProblemCode, Retry};
-use kvcore::partition::{Action, IdempotencyKey, Write};
-use kvcore::routing::writes::{Mode, WriteRequest};
-use kvcore::stamp::Stamp;
+use kvcore::partition::{Action, Write};
+use kvcore::routing::writes::Mode;
 use placement::share_tag;
 
 use self::calls::Calls;
-use super::atomic::{Atomic, Kind};
+use super::atomic;
 use super::key_params::{TimeoutHeader, WriteHeaders};
-use super::operations::{Operations, check_ttl_header_is_unused, parse_all};
-use crate::admission::Ticket;
-use crate::frontend::auth::Caller;
+use super::operations::Operations;
 use crate::frontend::rejection::{ApiError, reject};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
 use crate::http::server::extract::{NoParams, Params};
-use crate::http::server::raw_values::Format;
 use crate::http::server::responses;
-use crate::router::RequestOptions;
-use crate::runtime::memory::Permit;
 
 /// Execute a batch of operations.
 ///
@@ -52,34 +46,20 @@ use crate::runtime::memory::Permit;
 pub async fn batch(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
-    caller: Caller,
-    headers: HeaderMap,
     extensions: Extensions,
-    operations: Operations<BatchRequest>,
+    request: Request,
 ) -> Result<Response, ApiError> {
-    let Operations { request, idempotency_key, stamp, has_ttl_header, mut body, ticket, deadline } =
-        operations;
-    let writer = super::claims::require(&app, &caller, &headers, deadline).await?;
-    let options = RequestOptions { direct: false, deadline };
-    let writes = parse_all(&app, &caller, request.ops, idempotency_key.as_ref(), request.atomic)?;
-    if has_ttl_header {
-        check_ttl_header_is_unused(&writes)?;
-    }
+    let operations = Operations::read::<BatchRequest>(&app, request).await?;
     let response_quota = &app.quotas_of(&extensions).responses;
-    body.shrink_to(writes.iter().map(Write::size).sum());
-    let format = Format::of_response(&headers);
-    if request.atomic {
-        let executed = execute_atomically(
-            &app,
-            (writes, stamp),
-            options,
-            &ticket,
-            (format, response_quota.empty_permit()),
-        );
-        return ticket.run(executed).await;
+    if operations.mode == Mode::Atomic {
+        require_one_tag(&operations.writes)?;
+        return atomic::execute(&app, operations, response_quota).await;
     }
+
+    let Operations { writes, writer, stamp, options, ticket, body, response_format, .. } =
+        operations;
     let reads = writes.iter().filter(|write| write.action == Action::Read).count();
-    let memory = ResponseMemory::new(response_quota, app.limits(), reads, deadline);
+    let memory = ResponseMemory::new(response_quota, app.limits(), reads, options.deadline);
     let calls = Calls::new(&app, options, body, &memory, reads).for_writer(writer, stamp);
     let is_write: Vec<_> = writes.iter().map(|write| write.action != Action::Read).collect();
     let mut results = independent::execute(calls, writes, &ticket).await;
@@ -94,7 +74,7 @@ pub async fn batch(
     for problem in results.iter_mut().filter_map(|result| result.problem.as_mut()) {
         problem.epoch = problem.epoch.max(epoch);
     }
-    Ok(responses::document(&app, BatchAnswer { results }, format, share).await)
+    Ok(responses::document(&app, BatchAnswer { results }, response_format, share).await)
 }
 
 /// Returns the rejection of a batch's stamp, if none of its writes has a result that the client needs.
@@ -112,28 +92,13 @@ fn stamp_rejection<'a>(writes: impl Iterator<Item = &'a OpResult>) -> Option<&'a
     rejection
 }
 
-/// Executes an atomic batch: either all operations are applied or none.
-async fn execute_atomically(
-    app: &App,
-    (mut writes, stamp): (Vec<Write>, Option<Stamp>),
-    options: RequestOptions,
-    ticket: &Ticket,
-    (format, share): (Format, Permit),
-) -> Result<Response, ApiError> {
-    let Some(first) = writes.first_mut() else {
-        return Ok(responses::document(app, BatchAnswer::default(), format, share).await);
+fn require_one_tag(writes: &[Write]) -> Result<(), ApiError> {
+    let Some(index) = writes.iter().position(|write| !share_tag(&writes[0].key, &write.key)) else {
+        return Ok(());
     };
-    first.idempotency_key = first.idempotency_key.take().map(IdempotencyKey::for_batch);
-    let first = &writes[0];
-    if let Some(index) = writes.iter().position(|write| !share_tag(&first.key, &write.key)) {
-        let detail = format!(
-            "the keys of operations 0 and {index} do not share a tag: use the same `{{tag}}` in \
-             all keys, or send the operations to `{TXN_PATH}`"
-        );
-        return Err(reject(ProblemCode::KeysApart, detail));
-    }
-    let atomic = Atomic::new(Kind::Batch, &writes, first.idempotency_key.is_some())?;
-    let request = WriteRequest { stamp, ..WriteRequest::new(Mode::Atomic, writes) };
-    let served = app.service().write(request, options, ticket).await;
-    atomic.respond(app, served, format, share).await
+    let detail = format!(
+        "the keys of operations 0 and {index} do not share a tag: use the same `{{tag}}` in \
+         all keys, or send the operations to `{TXN_PATH}`"
+    );
+    Err(reject(ProblemCode::KeysApart, detail))
 }

@@ -1,26 +1,26 @@
 //! The operations of batches and transactions: parsing them, and describing their results.
 
-use std::sync::Arc;
 use std::time::Instant;
 
-use axum::extract::{FromRequest, Request};
+use axum::extract::Request;
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::{CONTENT_ENCODING, IF_MATCH, IF_NONE_MATCH};
 use kvapi::batch::{
     BATCH_BYTES_MAX, BatchOp, BatchRequest, OpKind, OpResult, TtlField, VersionField,
 };
-use kvapi::headers::CONTENT_TYPE_DEFAULT;
-use kvapi::headers::KV_TTL;
+use kvapi::headers::{CONTENT_TYPE_DEFAULT, KV_TTL};
 use kvapi::txn::TxnRequest;
 use kvapi::{Outcome, Problem, ProblemCode, Retry};
 use kvcore::Version;
 use kvcore::partition::{
     Action, Condition, IdempotencyKey, Lifetime, Limits, Record, RecordHead, Write, WriteResult,
 };
+use kvcore::routing::writes::{Mode, Writer};
 use kvcore::stamp::{Stamp, StampRejection};
 use serde::de::DeserializeOwned;
 
+use super::claims;
 use super::writes::{TtlKeyword, increment, parse_idempotency_key, parse_ttl, problem_of};
 use crate::admission::{Cost, Kind, Ticket};
 use crate::frontend::auth::{Caller, Permission};
@@ -33,6 +33,7 @@ use crate::http::server::raw_values::Format;
 use crate::http::server::stamps::StampHeader;
 use crate::http::server::values::{decode_text_or_base64, text_or_base64};
 use crate::observability::clients::trace;
+use crate::router::RequestOptions;
 use crate::rpc::error::RequestError;
 use crate::runtime::memory::Permit;
 
@@ -41,6 +42,8 @@ pub trait OperationList: DeserializeOwned + Send + 'static {
     const KIND: Kind;
 
     fn operations(&mut self) -> &mut [BatchOp];
+
+    fn into_parts(self) -> (Mode, Vec<BatchOp>);
 }
 
 impl OperationList for BatchRequest {
@@ -48,6 +51,10 @@ impl OperationList for BatchRequest {
 
     fn operations(&mut self) -> &mut [BatchOp] {
         &mut self.ops
+    }
+
+    fn into_parts(self) -> (Mode, Vec<BatchOp>) {
+        (if self.atomic { Mode::Atomic } else { Mode::Independent }, self.ops)
     }
 }
 
@@ -57,26 +64,29 @@ impl OperationList for TxnRequest {
     fn operations(&mut self) -> &mut [BatchOp] {
         &mut self.ops
     }
+
+    fn into_parts(self) -> (Mode, Vec<BatchOp>) {
+        (Mode::Transaction, self.ops)
+    }
 }
 
-/// The extractor that reads, admits and parses a batch or a transaction.
-#[derive(Debug)]
-pub struct Operations<T> {
-    pub(super) request: T,
-    pub(super) idempotency_key: Option<IdempotencyKey>,
-    pub(super) stamp: Option<Stamp>,
-    pub(super) has_ttl_header: bool,
-    /// The body's share of the request buffer.
-    pub(super) body: Permit,
-    pub(super) ticket: Ticket,
-    pub(super) deadline: Instant,
+/// A batch or a transaction that is valid, permitted and admitted.
+pub(super) struct Operations {
+    pub mode: Mode,
+    pub writes: Vec<Write>,
+    pub writer: Writer,
+    pub stamp: Option<Stamp>,
+    pub options: RequestOptions,
+    pub ticket: Ticket,
+    /// The operations' share of the request buffer.
+    pub body: Permit,
+    pub response_format: Format,
 }
 
-impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, ApiError> {
-        let headers = request.headers();
+impl Operations {
+    /// Reads, admits and parses a request.
+    pub async fn read<T: OperationList>(app: &App, request: Request) -> Result<Self, ApiError> {
+        let headers = &request.headers().clone();
         if headers.contains_key(CONTENT_ENCODING) {
             let detail = "the body must be plain JSON, without `Content-Encoding`";
             return Err(reject(ProblemCode::UnsupportedMediaType, detail));
@@ -88,7 +98,6 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
         }
         let idempotency_key = parse_idempotency_key(app, headers)?;
         let stamp = StampHeader::parse(app, headers)?;
-        let has_ttl_header = headers.contains_key(KV_TTL);
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
         let received_at = Instant::now();
         let Deadline(deadline) = Deadline::of(headers, app.limits())?;
@@ -99,7 +108,7 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
             Format::RawValues => read_body(request, app, BATCH_BYTES_MAX).await,
         };
         trace::update(|trace| trace.received_at = Some(Instant::now()));
-        let BufferedBody { bytes, share: body } = buffered?;
+        let BufferedBody { bytes, share: mut body } = buffered?;
         let stamp = stamp.require(idempotency_key.as_ref())?;
         // The request timeout starts after the body has been received.
         let deadline = deadline + received_at.elapsed();
@@ -115,20 +124,27 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
         let expected = count_operations(&json);
         let mut ticket = app.admit(&caller, cost(expected), received_at, deadline).await?;
 
-        let mut request = parse_operations(app, (json, values), T::operations).await?;
-        let actual = request.operations().len();
-        let operations = &*request.operations();
+        let (mode, ops) = parse_operations(app, (json, values), T::operations).await?.into_parts();
         trace::update(|trace| {
-            trace.operations = Some(actual);
-            trace.key = operations.first().and_then(key_of);
+            trace.operations = Some(ops.len());
+            trace.key = ops.first().and_then(key_of);
         });
 
-        if actual > expected {
+        if ops.len() > expected {
             drop(ticket);
-            ticket = app.admit(&caller, cost(actual), received_at, deadline).await?;
+            ticket = app.admit(&caller, cost(ops.len()), received_at, deadline).await?;
         }
 
-        Ok(Self { request, idempotency_key, stamp, has_ttl_header, body, ticket, deadline })
+        let writer = claims::require(app, &caller, headers, deadline).await?;
+        let writes = parse_all(app, &caller, ops, idempotency_key.as_ref(), mode)?;
+        if headers.contains_key(KV_TTL) {
+            check_ttl_header_is_unused(&writes)?;
+        }
+        body.shrink_to(writes.iter().map(Write::size).sum());
+
+        let options = RequestOptions { direct: false, deadline };
+        let response_format = Format::of_response(headers);
+        Ok(Self { mode, writes, writer, stamp, options, ticket, body, response_format })
     }
 }
 
@@ -141,23 +157,28 @@ fn count_operations(json: &[u8]) -> usize {
     memchr::memmem::find_iter(json, br#""op""#).take(Limits::BATCH_MAX).count()
 }
 
-/// Validates all operations, and checks that the caller may execute them. Each gets the idempotency
-/// key with its own position.
-pub(super) fn parse_all(
+/// Validates all operations, and checks that the caller may execute them. Each operation of a batch
+/// gets the idempotency key with its own position, but the first of an atomic list has the key of all.
+fn parse_all(
     app: &App,
     caller: &Caller,
     ops: Vec<BatchOp>,
     idempotency_key: Option<&IdempotencyKey>,
-    is_atomic: bool,
+    mode: Mode,
 ) -> Result<Vec<Write>, ApiError> {
     let mut writes = Vec::with_capacity(ops.len());
     for (index, op) in (0..).zip(ops) {
-        let idempotency_key =
-            idempotency_key.map(|it| IdempotencyKey { position: index, ..it.clone() });
+        let idempotency_key = idempotency_key.and_then(|it| match (mode, index) {
+            (Mode::Atomic | Mode::Transaction, 0) => Some(it.clone().for_batch()),
+            (Mode::Transaction, _) => None,
+            (Mode::Independent | Mode::Atomic, _) => {
+                Some(IdempotencyKey { position: index, ..it.clone() })
+            }
+        });
         let write = parse(app, op, idempotency_key).map_err(|detail| {
             reject(ProblemCode::MalformedRequest, format!("operation {index}: {detail}"))
         })?;
-        if write.action == Action::Check && !is_atomic {
+        if write.action == Action::Check && mode == Mode::Independent {
             let detail = format!("operation {index}: `check` requires `\"atomic\": true`");
             return Err(reject(ProblemCode::MalformedRequest, detail));
         }
@@ -177,7 +198,7 @@ pub(super) fn parse_all(
 }
 
 /// Checks that operations can ignore a `KV-TTL` header. Writes that ignored it would never expire.
-pub(super) fn check_ttl_header_is_unused(writes: &[Write]) -> Result<(), ApiError> {
+fn check_ttl_header_is_unused(writes: &[Write]) -> Result<(), ApiError> {
     let stores = |write: &Write| write.action.changes_key() && write.action != Action::Delete;
     if writes.iter().any(stores) {
         let detail =
@@ -338,7 +359,7 @@ pub(super) fn failure(problem: Problem) -> OpResult {
 pub(super) fn unexpected_outcome(outcome: &impl std::fmt::Debug) -> Problem {
     tracing::error!(
         ?outcome,
-        "internal error: a batch returned the result of another command type"
+        "internal error: a write returned the result of another command type"
     );
-    Problem::new(ProblemCode::Internal, "internal error: the batch returned an unexpected result")
+    Problem::new(ProblemCode::Internal, "internal error: the write returned an unexpected result")
 }
