@@ -51,6 +51,11 @@ pub fn reject(code: ProblemCode, detail: impl Into<String>) -> ApiError {
     Problem::new(code, detail).into()
 }
 
+#[must_use]
+pub fn malformed(detail: impl Into<String>) -> ApiError {
+    reject(ProblemCode::MalformedRequest, detail)
+}
+
 /// Returns `malformed-request` with a more specific status than 400. Released clients match
 /// exhaustively on the codes, so such a status cannot have a code of its own.
 #[must_use]
@@ -65,9 +70,8 @@ pub fn shorten(text: String, bytes_max: usize) -> String {
     if text.len() <= bytes_max {
         return text;
     }
-    let boundary = |from| (from..text.len()).find(|index| text.is_char_boundary(*index));
-    let [head, tail] = [bytes_max / 4, text.len() - bytes_max * 2 / 3]
-        .map(|index| boundary(index).unwrap_or(text.len()));
+    let head = text.ceil_char_boundary(bytes_max / 4);
+    let tail = text.ceil_char_boundary(text.len() - bytes_max * 2 / 3);
     format!("{}...{}", &text[..head], &text[tail..])
 }
 
@@ -196,10 +200,4 @@ pub fn overloaded(cause: Overload) -> Problem {
 /// Returns the counter of the rejections with this cause.
 pub fn overload_counter(cause: Overload) -> Counter {
     counter!("ringkv_overload_rejections_total", "cause" => cause.name())
-}
-
-/// Formats an error and its sources as one line.
-#[must_use]
-pub fn error_chain(error: &dyn std::error::Error) -> String {
-    storage::chain(error)
 }

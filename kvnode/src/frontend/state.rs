@@ -11,10 +11,11 @@ use tokio::time::sleep;
 
 use super::limits::ClientLimits;
 use super::quotas::{ClientQuotas, ConnectionQuotas, Divisors, Quotas};
-use super::rejection::ApiError;
+use super::rejection::{ApiError, request_rejection};
 use crate::admission::Admission;
 use crate::observability::clients::ClientActivity;
 use crate::observability::metrics::Metrics;
+use crate::rpc::error::RequestError;
 use crate::runtime::memory::{Memory, Pool, Purpose, ReadAhead};
 use crate::service::KeyService;
 use crate::tls::Credentials;
@@ -161,6 +162,11 @@ impl Frontend {
     /// Returns a signal that becomes true when the node starts to shut down.
     pub fn stopping(&self) -> watch::Receiver<bool> {
         self.stopping.clone()
+    }
+
+    /// Maps an error of a data request, with the names and addresses of the current view.
+    pub fn rejection(&self, error: RequestError) -> ApiError {
+        request_rejection(error, self.service.view().as_deref())
     }
 
     /// Checks that the cluster has reached a feature level.

@@ -15,7 +15,6 @@ use kvcore::Faults;
 
 use crate::config;
 use crate::config::{ByteSize, Invocation, Machine};
-use crate::frontend::rejection::error_chain;
 use crate::observability::logging;
 use crate::offline;
 use failure::Failure;
@@ -61,7 +60,7 @@ pub fn run_with(arguments: Vec<OsString>, hooks: TestHooks) -> ! {
         Err(failure) => Some(failure),
     };
     storage::flush_log_and_print(
-        failure.as_ref().map(|failure| error_chain(failure).replace('\n', " ")),
+        failure.as_ref().map(|failure| storage::chain(failure).replace('\n', " ")),
     );
     // Remaining threads may still be using the store.
     storage::exit(failure.map_or(0, |failure| failure.exit_code().into()))

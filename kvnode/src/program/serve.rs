@@ -16,7 +16,6 @@ use super::resources::log_sizing;
 use super::{AfterStop, TestHooks};
 use crate::config::{Config, HostPort, Machine};
 use crate::control::registration::RegistrationState;
-use crate::frontend::rejection::error_chain;
 use crate::frontend::state::Frontend;
 use crate::http::{App, AuditLog, HttpSecurity, HttpServer, serve};
 use crate::node::service::NodeService;
@@ -203,7 +202,10 @@ async fn reset_store(reset: Reset, config: &NodeConfig) -> Result<(), Failure> {
         }
         Reset::SetAside => {
             if let Err(obstacle) = set_store_aside(config).await {
-                tracing::error!("this node keeps its store after all: {}", error_chain(&obstacle));
+                tracing::error!(
+                    "this node keeps its store after all: {}",
+                    storage::chain(&obstacle)
+                );
             }
             Ok(())
         }

@@ -6,7 +6,7 @@ use kvcore::Overload;
 use kvredis::strings::{FORBIDDEN, TOO_LONG};
 use kvredis::{FailureKind, Reply};
 
-use crate::frontend::rejection::{ApiError, request_rejection};
+use crate::frontend::rejection::{ApiError, response_buffer_full};
 use crate::frontend::state::Frontend;
 use crate::rpc::error::RequestError;
 
@@ -71,7 +71,7 @@ pub fn unexpected_result() -> Reply {
 
 /// Returns the error for a command that is rejected because there is no memory for its reply.
 pub fn no_reply_memory() -> Reply {
-    api_error_reply(crate::frontend::rejection::response_buffer_full())
+    api_error_reply(response_buffer_full())
 }
 
 /// Returns the error for a command that took effect, but whose reply does not fit in memory.
@@ -102,7 +102,7 @@ pub fn api_error_reply(error: ApiError) -> Reply {
 /// Converts a `RequestError` to an error reply.
 pub fn request_error_reply(frontend: &Frontend, error: RequestError) -> Reply {
     let is_overloaded = matches!(error, RequestError::Overloaded(_));
-    let rejection = request_rejection(error, frontend.service().view().as_deref());
+    let rejection = frontend.rejection(error);
 
     if is_overloaded {
         return Reply::failure(FailureKind::Overloaded, rejection.into_problem().detail);

@@ -45,18 +45,17 @@ async fn read_closed(
     let read = WriteRequest::one(Write::unconditional(key, Action::Read));
     let request = WriteRequest { writer: Writer::Admin, ..read };
     let served = app.service().write(request, options, ticket).await;
-    let Served { value, partition, served_by, epoch, staleness_ms } =
-        served.map_err(|error| match error {
-            // A read has no effect to be unsure of.
-            RequestError::OutcomeUnknown => RequestError::TimedOut,
-            error => error,
-        })?;
+    let served = served.map_err(|error| match error {
+        // A read has no effect to be unsure of.
+        RequestError::OutcomeUnknown => RequestError::TimedOut,
+        error => error,
+    })?;
 
-    let Some(SingleOutcome::Completed { result: WriteResult::Read(row), .. }) = value.as_single()
-    else {
+    let outcome = served.value.as_single();
+    let Some(SingleOutcome::Completed { result: WriteResult::Read(row), .. }) = outcome else {
         return Err(RequestError::Storage { reason: "the read has returned no record".to_owned() });
     };
     let record = row.map(Record::decode).transpose();
     let value = record.map_err(|error| RequestError::Storage { reason: error.to_string() })?;
-    Ok(Served { value, partition, served_by, epoch, staleness_ms })
+    Ok(served.map_value(|_| value))
 }

@@ -9,7 +9,7 @@ use kvcore::routing::writes::Writer;
 
 use crate::admission::Ticket;
 use crate::frontend::auth::Caller;
-use crate::frontend::rejection::{ApiError, reject, request_rejection};
+use crate::frontend::rejection::{ApiError, malformed, reject};
 use crate::http::server::app::App;
 use crate::router::RequestOptions;
 use crate::router::reads::Read;
@@ -26,12 +26,11 @@ pub async fn require(
         let is_bypass = super::bypass::is_requested(caller, headers);
         return Ok(if is_bypass { Writer::Admin } else { Writer::Client });
     };
-    let malformed =
-        || reject(ProblemCode::MalformedRequest, "invalid `KV-Claim` header: expected `KEY RUN`");
-    let claim = Claim::parse(header).ok_or_else(malformed)?;
+    let invalid = || malformed("invalid `KV-Claim` header: expected `KEY RUN`");
+    let claim = Claim::parse(header).ok_or_else(invalid)?;
     let options = RequestOptions { direct: false, deadline };
     let read = app.service().read(Read::of([claim.key.into()]), options, Ticket::NONE).await;
-    let served = read.map_err(|error| request_rejection(error, app.service().view().as_deref()))?;
+    let served = read.map_err(|error| app.rejection(error))?;
     match served.only_record().value {
         Some(record) if claim.holds(&record.value) => {
             Ok(if caller.is_admin() { Writer::Admin } else { Writer::ClaimHolder })

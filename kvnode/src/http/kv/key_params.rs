@@ -9,7 +9,7 @@ use kvcore::partition::Limits;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::frontend::rejection::{ApiError, reject};
+use crate::frontend::rejection::{ApiError, malformed, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::Deadline;
 use crate::router::RequestOptions;
@@ -121,13 +121,9 @@ pub struct WriteHeaders {
 }
 
 pub fn request_options(app: &App, head: &Parts) -> Result<RequestOptions, ApiError> {
-    Ok(RequestOptions {
-        direct: match parse_route(app, &head.headers)? {
-            RouteMode::Direct => true,
-            RouteMode::Forward => false,
-        },
-        deadline: Deadline::of(&head.headers, app.limits())?.0,
-    })
+    let direct = parse_route(app, &head.headers)? == RouteMode::Direct;
+    let Deadline(deadline) = Deadline::of(&head.headers, app.limits())?;
+    Ok(RequestOptions { direct, deadline })
 }
 
 /// Parses the routing headers. The client's ring epoch is only a hint, but a malformed epoch is
@@ -139,10 +135,8 @@ fn parse_route(app: &App, headers: &HeaderMap) -> Result<RouteMode, ApiError> {
             app.metrics().http.note_outdated_ring();
         }
     }
-    RouteMode::from_headers(headers).map_err(|_| {
-        let detail = format!("`{KV_ROUTE}` must be `direct`");
-        reject(ProblemCode::MalformedRequest, detail)
-    })
+    RouteMode::from_headers(headers)
+        .map_err(|_| malformed(format!("`{KV_ROUTE}` must be `direct`")))
 }
 
 /// Rejects `Content-Encoding` and `Content-Range`. These headers are not stored, so a later read
@@ -161,23 +155,27 @@ pub fn reject_encoded_values(headers: &HeaderMap) -> Result<(), ApiError> {
 
 /// Returns the content type to store. The default type is `None`, so it takes no space on disk.
 pub fn parse_content_type(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
-    let mut values = headers.get_all(CONTENT_TYPE).iter();
-    let Some(value) = values.next() else {
-        return Ok(None);
-    };
-    if values.next().is_some() {
-        return Err(bad_header(&CONTENT_TYPE));
-    }
-    let text = value.to_str().map_err(|_| bad_header(&CONTENT_TYPE))?;
+    let Some(text) = single_header(headers, &CONTENT_TYPE)? else { return Ok(None) };
     if text.len() > Limits::CONTENT_TYPE_BYTES_MAX {
         let max = Limits::CONTENT_TYPE_BYTES_MAX;
         let detail = format!("`{CONTENT_TYPE}` exceeds the limit of {max} bytes");
-        return Err(reject(ProblemCode::MalformedRequest, detail));
+        return Err(malformed(detail));
     }
     let is_default = text.is_empty() || text == CONTENT_TYPE_DEFAULT;
     Ok((!is_default).then(|| text.to_owned()))
 }
 
+/// Returns the text of a header that must not be repeated.
+pub fn single_header<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> Result<Option<&'a str>, ApiError> {
+    let mut values = headers.get_all(name).iter();
+    let Some(value) = values.next() else { return Ok(None) };
+    let text = value.to_str().ok().filter(|_| values.next().is_none());
+    text.map(Some).ok_or_else(|| bad_header(name))
+}
+
 fn bad_header(name: &HeaderName) -> ApiError {
-    reject(ProblemCode::MalformedRequest, format!("invalid `{name}` header"))
+    malformed(format!("invalid `{name}` header"))
 }

@@ -20,7 +20,9 @@ use kvapi::headers::{KV_CONSISTENCY, KV_IDEMPOTENT_REPLAY, KV_STALENESS_MS, KV_T
 use kvapi::schemas::VersionTags;
 use kvapi::{Consistency, KeyPath, Precondition, Problem, ProblemCode};
 use kvcore::Version;
-use kvcore::partition::{Action, Lifetime, SingleOutcome, Write, WriteOutcome, WriteResult};
+use kvcore::partition::{
+    Action, IdempotencyKey, Lifetime, SingleOutcome, Write, WriteOutcome, WriteResult,
+};
 use kvcore::routing::writes::{WriteRequest, Writer};
 
 use super::conditions::{ReadConditions, WriteConditions};
@@ -32,7 +34,7 @@ use super::key_responses::{
     add_origin_headers, empty_response, metadata_response, problem_response, rejection_response,
     split_origin, value_response,
 };
-use super::operations::request_problem;
+use super::operations::{request_problem, unexpected_outcome};
 use super::range::wanted_by;
 use super::writes::{
     TtlKeyword, idempotency_problem, increment, parse_idempotency_key, problem_of,
@@ -41,9 +43,7 @@ use super::writes::{
 use super::{bypass, claims};
 use crate::admission::Ticket;
 use crate::frontend::auth::{Caller, Permission};
-use crate::frontend::rejection::{
-    ApiError, body_rejection, reject, request_rejection, response_buffer_full,
-};
+use crate::frontend::rejection::{ApiError, body_rejection, malformed, response_buffer_full};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::admin::closure;
 use crate::http::server::app::App;
@@ -57,10 +57,15 @@ use crate::router::reads::{Items, Part, Read};
 use crate::rpc::error::RequestError;
 use crate::rpc::excerpt::Excerpt;
 
-/// The key that a write is for, and who may write it.
-struct Target<'a> {
-    key: Bytes,
+/// A request to write a key, which its caller may write.
+struct KeyWrite<'a> {
+    app: &'a App,
+    head: &'a Parts,
     caller: &'a Caller,
+    key: &'a Bytes,
+    body: &'a mut RequestBody,
+    /// When the body was fully received.
+    received_at: Option<Instant>,
 }
 
 /// Handles a single-key request. Returns the response and, for a request with a body, the time when
@@ -95,20 +100,19 @@ pub async fn handle(
         return (rejection_response(app, rejection, Some(&key)), None);
     }
 
-    let target = || Target { key: key.clone(), caller };
-    let mut received_at = None;
+    let mut request = KeyWrite { app, head, caller, key: &key, body, received_at: None };
     let response = match head.method {
         Method::GET | Method::HEAD => get(app, head, key.clone(), caller).await,
         // Boxed to keep the future of a get small.
-        Method::PUT => Box::pin(put(app, head, body, target(), &mut received_at)).await,
-        Method::POST => Box::pin(change(app, head, body, target(), &mut received_at)).await,
-        Method::DELETE => Box::pin(delete(app, head, body, target())).await,
+        Method::PUT => Box::pin(put(&mut request)).await,
+        Method::POST => Box::pin(change(&mut request)).await,
+        Method::DELETE => Box::pin(delete(&mut request)).await,
         _ => unreachable!("other methods were rejected above"),
     };
 
     let response =
         response.unwrap_or_else(|rejection| rejection_response(app, rejection, Some(&key)));
-    (response, received_at)
+    (response, request.received_at)
 }
 
 /// Read a key.
@@ -168,7 +172,7 @@ async fn get(app: &App, head: &Parts, key: Bytes, caller: &Caller) -> Result<Res
         Ok(read.await?.map_value(|record| record.map(Excerpt::whole)))
     };
     let served = memory.read(get, size).await.ok_or_else(response_buffer_full)?;
-    let served = served.map_err(|error| to_api_error(app, error))?;
+    let served = served.map_err(|error| app.rejection(error))?;
 
     let (excerpt, origin) = split_origin(served);
     let mut response = match excerpt {
@@ -210,14 +214,8 @@ async fn get(app: &App, head: &Parts, key: Bytes, caller: &Caller) -> Result<Res
     request_body(content = Option<Binary>, content_type = "application/octet-stream"),
     responses((status = 204, description = "The value is stored; `ETag` contains its version"))
 )]
-async fn put(
-    app: &App,
-    head: &Parts,
-    body: &mut RequestBody,
-    target: Target<'_>,
-    received_at: &mut Option<Instant>,
-) -> Result<Response, ApiError> {
-    let Target { key, caller } = target;
+async fn put(request: &mut KeyWrite<'_>) -> Result<Response, ApiError> {
+    let KeyWrite { app, head, .. } = *request;
     let ttl = match head.uri.query() {
         None => None,
         Some(_) => parameters::<WriteParams>(&head.uri)?.ttl,
@@ -229,16 +227,10 @@ async fn put(
     reject_encoded_values(&head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_put)?;
     let content_type = parse_content_type(&head.headers)?;
-    // Reject invalid headers before reading the body.
-    request_options(app, head)?;
-    let buffered = read_value(app, head, body).await;
-    // The measured latency starts after the upload, even if the upload has failed.
-    *received_at = Some(Instant::now());
-    let buffered = buffered?;
-    let value = buffered.bytes;
-    let action = Action::Put { value, content_type, lifetime };
-    let operation = Write { key, action, condition: conditions.first, idempotency_key };
-    let response = write(app, head, caller, operation, &conditions).await;
+    let buffered = read_value(request).await?;
+
+    let action = Action::Put { value: buffered.bytes, content_type, lifetime };
+    let response = write(request, action, idempotency_key, &conditions).await;
     // The value counts against the request buffer until the write has finished.
     drop(buffered.share);
     response
@@ -257,21 +249,13 @@ async fn put(
     ),
     responses((status = 204, description = "The key was deleted or did not exist"))
 )]
-async fn delete(
-    app: &App,
-    head: &Parts,
-    body: &mut RequestBody,
-    target: Target<'_>,
-) -> Result<Response, ApiError> {
-    let Target { key, caller } = target;
+async fn delete(request: &mut KeyWrite<'_>) -> Result<Response, ApiError> {
+    let KeyWrite { app, head, .. } = *request;
     parameters::<NoParams>(&head.uri)?;
     let idempotency_key = parse_idempotency_key(app, &head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_delete)?;
-    skip(app, head, body).await.map_err(body_rejection)?;
-
-    let operation =
-        Write { key, action: Action::Delete, condition: conditions.first, idempotency_key };
-    write(app, head, caller, operation, &conditions).await
+    skip(app, head, request.body).await.map_err(body_rejection)?;
+    write(request, Action::Delete, idempotency_key, &conditions).await
 }
 
 /// Increment a counter, append to a value, or change a key's TTL.
@@ -297,36 +281,25 @@ async fn delete(
         (status = 204, description = "The operation was applied; `ETag` contains the version"),
     )
 )]
-async fn change(
-    app: &App,
-    head: &Parts,
-    body: &mut RequestBody,
-    target: Target<'_>,
-    received_at: &mut Option<Instant>,
-) -> Result<Response, ApiError> {
-    let Target { key, caller } = target;
+async fn change(request: &mut KeyWrite<'_>) -> Result<Response, ApiError> {
+    let KeyWrite { app, head, .. } = *request;
     if head.uri.query().is_none_or(|query| !query.contains("op=") && !query.contains('%')) {
         let detail = "to store a value, use PUT (curl -X PUT); POST needs the parameter `op`: incr, append or touch";
-        return Err(reject(ProblemCode::MalformedRequest, detail));
+        return Err(malformed(detail));
     }
     let ChangeParams { op, by, min, max, ttl } = parameters::<ChangeParams>(&head.uri)?;
-    let not_applicable = |name: &str| {
-        let detail = format!("the parameter `{name}` does not apply to this `op`");
-        Err(reject(ProblemCode::MalformedRequest, detail))
-    };
+    let not_applicable =
+        |name| Err(malformed(format!("the parameter `{name}` does not apply to this `op`")));
     if by.is_some() && op != ChangeOp::Incr {
         return not_applicable("by");
     }
     let bounds = kvapi::Bounds::new(min, max);
-    bounds
-        .check(op == ChangeOp::Incr)
-        .map_err(|detail| reject(ProblemCode::MalformedRequest, detail))?;
+    bounds.check(op == ChangeOp::Incr).map_err(malformed)?;
     if ttl.is_some() && op == ChangeOp::Append {
         return not_applicable("ttl");
     }
     if head.headers.contains_key(KV_TTL) && op == ChangeOp::Append {
-        let detail = "`append` keeps the key's expiry: omit the `KV-TTL` header";
-        return Err(reject(ProblemCode::MalformedRequest, detail));
+        return Err(malformed("`append` keeps the key's expiry: omit the `KV-TTL` header"));
     }
 
     let lifetime = |keyword| requested_lifetime(ttl.as_deref(), &head.headers, keyword);
@@ -341,66 +314,59 @@ async fn change(
             let content_type = parse_content_type(&head.headers)?;
             Action::Append { value: Bytes::new(), content_type, value_bytes_max }
         }
-        ChangeOp::Touch => match lifetime(TtlKeyword::None)? {
-            Some(lifetime) => Action::Touch { lifetime },
-            None => {
-                let detail = "`touch` requires the `ttl` parameter";
-                return Err(reject(ProblemCode::MalformedRequest, detail));
-            }
-        },
+        ChangeOp::Touch => {
+            let missing = || malformed("`touch` requires the `ttl` parameter");
+            Action::Touch { lifetime: lifetime(TtlKeyword::None)?.ok_or_else(missing)? }
+        }
     };
     let idempotency_key = parse_idempotency_key(app, &head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_put)?;
-    // Reject invalid headers before reading the body.
-    request_options(app, head)?;
-    let buffered = read_value(app, head, body).await;
-    *received_at = Some(Instant::now());
-    let buffered = buffered?;
+    let buffered = read_value(request).await?;
     let action = match action {
         Action::Append { content_type, value_bytes_max, .. } => {
             Action::Append { value: buffered.bytes, content_type, value_bytes_max }
         }
         _ if !buffered.bytes.is_empty() => {
-            let detail = "this `op` does not accept a request body";
-            return Err(reject(ProblemCode::MalformedRequest, detail));
+            return Err(malformed("this `op` does not accept a request body"));
         }
         other => other,
     };
-    let operation = Write { key, action, condition: conditions.first, idempotency_key };
-    let response = write(app, head, caller, operation, &conditions).await;
+    let response = write(request, action, idempotency_key, &conditions).await;
     drop(buffered.share);
     response
 }
 
 /// Reads the request body as a value, within the size limit and the client's quota.
-async fn read_value(
-    app: &App,
-    head: &Parts,
-    body: &mut RequestBody,
-) -> Result<BufferedBody, ApiError> {
-    read(app, head, body, app.limits().value_bytes_max).await.map_err(body_rejection)
+async fn read_value(request: &mut KeyWrite<'_>) -> Result<BufferedBody, ApiError> {
+    let KeyWrite { app, head, .. } = *request;
+    // Reject invalid headers before reading the body.
+    request_options(app, head)?;
+    let buffered = read(app, head, request.body, app.limits().value_bytes_max).await;
+    // The measured latency starts after the upload, even if the upload has failed.
+    request.received_at = Some(Instant::now());
+    buffered.map_err(body_rejection)
 }
 
 /// Executes a write and maps its outcome to a response.
 async fn write(
-    app: &App,
-    head: &Parts,
-    caller: &Caller,
-    mut operation: Write,
+    &mut KeyWrite { app, head, caller, key, .. }: &mut KeyWrite<'_>,
+    action: Action,
+    idempotency_key: Option<IdempotencyKey>,
     conditions: &WriteConditions,
 ) -> Result<Response, ApiError> {
-    let idempotency_key = operation.idempotency_key.as_ref();
     let is_idempotent = idempotency_key.is_some();
-    let stamp = StampHeader::parse(app, &head.headers)?.require(idempotency_key)?;
+    let stamp = StampHeader::parse(app, &head.headers)?.require(idempotency_key.as_ref())?;
     let options = request_options(app, head)?;
     let mut writer = claims::require(app, caller, &head.headers, options.deadline).await?;
     // Naming a marker is as explicit as the header, which the `kvctl` of 0.6.0 does not send.
-    let is_admins_marker = is_marker(&operation.key) && caller.is_admin();
+    let is_admins_marker = is_marker(key) && caller.is_admin();
     if is_admins_marker {
         writer = Writer::Admin;
     }
 
     // An operation has one condition, so an `If-Match` list may take several attempts.
+    let mut operation =
+        Write { key: key.clone(), action, condition: conditions.first, idempotency_key };
     let served = loop {
         let spare = conditions.is_list().then(|| Box::new(operation.clone()));
         let request = WriteRequest { writer, stamp, ..WriteRequest::one(operation) };
@@ -422,7 +388,7 @@ async fn write(
             add_origin_headers(app, &mut response, &origin);
             return Ok(response);
         }
-        None => return Err(unexpected_outcome(&outcome)),
+        None => return Err(unexpected_outcome(&outcome).into()),
     };
 
     let is_absent = matches!(result, WriteResult::Deleted(_) | WriteResult::ConditionFailed(None));
@@ -467,16 +433,4 @@ fn conflicting_version(outcome: &WriteOutcome) -> Option<Version> {
         SingleOutcome::Completed { result: WriteResult::ConditionFailed(current), .. } => current,
         _ => None,
     }
-}
-
-fn unexpected_outcome(outcome: &WriteOutcome) -> ApiError {
-    tracing::error!(
-        ?outcome,
-        "internal error: a write returned the result of another command type"
-    );
-    reject(ProblemCode::Internal, "internal error: the write returned an unexpected result")
-}
-
-fn to_api_error(app: &App, error: RequestError) -> ApiError {
-    request_rejection(error, app.service().view().as_deref())
 }

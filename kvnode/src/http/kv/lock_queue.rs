@@ -6,7 +6,6 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use http::Extensions;
 use http::header::CACHE_CONTROL;
-use kvapi::ProblemCode;
 use kvapi::schemas::Base64;
 use kvcore::Overload;
 use serde::{Deserialize, Serialize};
@@ -14,7 +13,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::scan::parse_key;
 use crate::frontend::auth::{Caller, Permission};
-use crate::frontend::rejection::{ApiError, overloaded, reject, request_rejection};
+use crate::frontend::rejection::{ApiError, malformed, overloaded};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, Params};
 use crate::rpc::lock_queue::{LockWait, Turn};
@@ -64,7 +63,7 @@ pub async fn wait_for_lock(
     Params(params): Params<LockParams>,
 ) -> Result<Response, ApiError> {
     let Some(key) = parse_key(params.key, params.key_b64, "key")? else {
-        return Err(reject(ProblemCode::MalformedRequest, "`key` or `key_b64` is required"));
+        return Err(malformed("`key` or `key_b64` is required"));
     };
     caller.require(Permission::Write(&key))?;
 
@@ -75,7 +74,7 @@ pub async fn wait_for_lock(
     let length_ms = params.wait_ms.unwrap_or(LockWait::LENGTH_MS_MAX);
     let wait = LockWait { key, waited_ms: params.waited_ms, length_ms };
     let turn = app.service().wait_for_lock(wait, deadline).await;
-    let turn = turn.map_err(|error| request_rejection(error, app.service().view().as_deref()))?;
+    let turn = turn.map_err(|error| app.rejection(error))?;
 
     let body = LockTurn { your_turn: turn != Turn::NotYet, contended: turn != Turn::Immediate };
     Ok(([(CACHE_CONTROL, "no-store")], Json(body)).into_response())

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use self::stream::Context;
 pub use self::stream::StreamOrigin;
 use crate::frontend::limits::{DRAIN_TIME_MAX, SHUTDOWN_GRACE};
-use crate::frontend::rejection::{ApiError, reject};
+use crate::frontend::rejection::{ApiError, malformed, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{NoParams, Params};
 use crate::runtime::stall;
@@ -64,7 +64,7 @@ pub async fn open_stream(
             "a stream needs HTTP/1.1, `Connection: upgrade` and `Upgrade: {PROTOCOL}`; \
              a proxy must forward both headers"
         );
-        return Err(reject(ProblemCode::MalformedRequest, detail));
+        return Err(malformed(detail));
     };
     if *app.stopping().borrow() {
         return Err(reject(ProblemCode::ShuttingDown, "the node is shutting down"));

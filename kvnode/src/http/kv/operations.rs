@@ -25,7 +25,7 @@ use super::writes::{TtlKeyword, increment, parse_idempotency_key, parse_ttl, pro
 use crate::admission::{Cost, Kind, Ticket};
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::reading::BodyError;
-use crate::frontend::rejection::{ApiError, body_rejection, reject, request_rejection};
+use crate::frontend::rejection::{ApiError, body_rejection, malformed, reject};
 use crate::http::server::app::App;
 use crate::http::server::body::BufferedBody;
 use crate::http::server::extract::{Deadline, parse_operations, read_body, read_json};
@@ -175,12 +175,11 @@ fn parse_all(
                 Some(IdempotencyKey { position: index, ..it.clone() })
             }
         });
-        let write = parse(app, op, idempotency_key).map_err(|detail| {
-            reject(ProblemCode::MalformedRequest, format!("operation {index}: {detail}"))
-        })?;
+        let write = parse(app, op, idempotency_key)
+            .map_err(|detail| malformed(format!("operation {index}: {detail}")))?;
         if write.action == Action::Check && mode == Mode::Independent {
             let detail = format!("operation {index}: `check` requires `\"atomic\": true`");
-            return Err(reject(ProblemCode::MalformedRequest, detail));
+            return Err(malformed(detail));
         }
 
         let permission = match write.action.changes_key() {
@@ -203,7 +202,7 @@ fn check_ttl_header_is_unused(writes: &[Write]) -> Result<(), ApiError> {
     if writes.iter().any(stores) {
         let detail =
             "`KV-TTL` applies only to single keys: omit it, and set `ttl` on each operation";
-        return Err(reject(ProblemCode::MalformedRequest, detail));
+        return Err(malformed(detail));
     }
     Ok(())
 }
@@ -294,7 +293,7 @@ pub(super) fn request_problem(app: &App, error: RequestError, is_idempotent: boo
             StampRejection::Final | StampRejection::Renewable => problem,
         };
     }
-    let problem = request_rejection(error, app.service().view().as_deref()).into_problem();
+    let problem = app.rejection(error).into_problem();
     match is_unknown && is_idempotent {
         true => problem.with_outcome(Outcome::Unknown, Retry::SameIdempotencyKey),
         false => problem,

@@ -15,15 +15,14 @@ use kvadmin::view::View;
 use kvapi::client::RING_PATH;
 use kvapi::headers::{CONTENT_TYPE_DEFAULT, KV_PARTITION, KV_RING_EPOCH, KV_TIME_MS};
 use kvapi::{KeyPath, KnownVersions, LocateAnswer, ProblemCode, RingDocument};
-use kvcore::Overload;
-use kvcore::Revision;
+use kvcore::{Overload, Revision};
 use placement::Epoch;
 use serde::Deserialize;
 use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use crate::frontend::limits::POLL_WAIT_MAX;
-use crate::frontend::rejection::{ApiError, not_initialised, overloaded, reject};
+use crate::frontend::rejection::{ApiError, malformed, not_initialised, overloaded, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Json, NoParams, Params, duration, parameters};
 use crate::http::server::problem::{condition_rejection, key_rejection, method_not_allowed};
@@ -100,19 +99,18 @@ pub async fn ring(
     extensions: Extensions,
     Params(params): Params<RingParams>,
 ) -> Result<Response, ApiError> {
-    let malformed = |detail: &str| Err(reject(ProblemCode::MalformedRequest, detail));
     let service = app.service();
     let view = match params {
         RingParams { epoch: Some(epoch), after_epoch: None, wait: None } => {
             return ring_at_epoch(&app, &headers, Epoch::new(epoch));
         }
         RingParams { epoch: Some(_), .. } => {
-            return malformed(
+            return Err(malformed(
                 "`epoch` selects a specific ring and cannot be combined with `after_epoch` or `wait`",
-            );
+            ));
         }
         RingParams { after_epoch: None, wait: Some(_), .. } => {
-            return malformed("`wait` requires `after_epoch`, the latest epoch that you know");
+            return Err(malformed("`wait` requires `after_epoch`, the latest epoch that you know"));
         }
         RingParams { after_epoch: None, wait: None, .. } => {
             service.view().ok_or_else(not_initialised)?

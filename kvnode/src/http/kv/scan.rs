@@ -8,7 +8,6 @@ use axum::extract::State;
 use axum::response::Response;
 use bytes::Bytes;
 use http::{Extensions, HeaderMap};
-use kvapi::ProblemCode;
 use kvapi::scan::{
     PAGE_BYTES_MAX, PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, SCAN_PATH, ScanItem, ScanOrder, ScanPage,
 };
@@ -23,7 +22,7 @@ use super::bypass;
 use super::key_params::TimeoutHeader;
 use crate::admission::Cost;
 use crate::frontend::auth::{Caller, Permission};
-use crate::frontend::rejection::{ApiError, reject, request_rejection, response_buffer_full};
+use crate::frontend::rejection::{ApiError, malformed, response_buffer_full};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::admin::closure::has_closures;
 use crate::http::server::app::App;
@@ -105,7 +104,7 @@ pub async fn scan(
     let keys_max = params.limit.unwrap_or(PAGE_KEYS_DEFAULT);
     if !(1..=PAGE_KEYS_MAX).contains(&keys_max) {
         let detail = format!("`limit` must be between 1 and {PAGE_KEYS_MAX}");
-        return Err(reject(ProblemCode::MalformedRequest, detail));
+        return Err(malformed(detail));
     }
     let range = KeyRange {
         prefix: parse_key(params.prefix, params.prefix_b64, "prefix")?.unwrap_or_default(),
@@ -133,8 +132,7 @@ pub async fn scan(
     let read = || app.service().list(range.clone(), order, skipped.clone(), deadline, &ticket);
     let size = |listed: &Result<KeyPage, RequestError>| Some(listed.as_ref().map_or(0, json_bytes));
     let listed = ticket.run(memory.read(read, size)).await.ok_or_else(response_buffer_full)?;
-    let listed =
-        listed.map_err(|error| request_rejection(error, app.service().view().as_deref()))?;
+    let listed = listed.map_err(|error| app.rejection(error))?;
     let keys_only = range.keys_only;
     let format = Format::of_response(&headers);
     read_only_document(&app, &extensions, move || page(listed, keys_only), format, memory).await
@@ -169,7 +167,7 @@ fn page(listed: KeyPage, keys_only: bool) -> ScanPage {
 fn parse_partitions(list: &str) -> Result<BTreeSet<PartitionId>, ApiError> {
     let partitions = list.split(',').map(|number| number.parse().map(PartitionId::new));
     let detail = "`skip_partitions` must be partition numbers, separated by commas";
-    partitions.collect::<Result<_, _>>().map_err(|_| reject(ProblemCode::MalformedRequest, detail))
+    partitions.collect::<Result<_, _>>().map_err(|_| malformed(detail))
 }
 
 fn item(key: &[u8], record: Record, keys_only: bool) -> ScanItem {
@@ -196,5 +194,5 @@ pub fn parse_key(
         }
         other => other,
     };
-    checked.map_err(|detail| reject(ProblemCode::MalformedRequest, detail))
+    checked.map_err(malformed)
 }

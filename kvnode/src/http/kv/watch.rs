@@ -27,7 +27,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::scan::parse_key;
 use crate::frontend::auth::{Caller, Permission};
-use crate::frontend::rejection::{ApiError, body_rejection, overloaded, reject, request_rejection};
+use crate::frontend::rejection::{ApiError, body_rejection, malformed, overloaded};
 use crate::http::server::app::App;
 use crate::http::server::body::read;
 use crate::http::server::extract::{Deadline, Params};
@@ -148,7 +148,7 @@ pub async fn watch_from(
     let (head, mut body) = request.into_parts();
     if params.from.is_some() {
         let detail = "`POST` takes the resume token in the body: omit `from`, or use `GET`";
-        return Err(reject(ProblemCode::MalformedRequest, detail));
+        return Err(malformed(detail));
     }
     let mut interest = parse_interest(&params, &head.headers, &caller)?;
     let buffered = read(&app, &head, &mut body, TOKEN_BYTES_MAX).await.map_err(body_rejection)?;
@@ -192,7 +192,7 @@ fn progress_interval(value: &HeaderValue) -> Result<Duration, ApiError> {
         let min = PROGRESS_INTERVALS.start().as_millis();
         let max = PROGRESS_INTERVALS.end().as_millis();
         let detail = format!("`KV-Progress-Interval-Ms` must be a number from {min} to {max}");
-        reject(ProblemCode::MalformedRequest, detail)
+        malformed(detail)
     })
 }
 
@@ -200,7 +200,7 @@ fn accepts_partial_resume(headers: &HeaderMap) -> Result<bool, ApiError> {
     let Some(value) = headers.get(KV_PARTIAL_RESUME) else { return Ok(false) };
     let detail = "`KV-Partial-Resume` must be `true` or `false`";
     let parsed = value.to_str().ok().and_then(|text| text.parse().ok());
-    parsed.ok_or_else(|| reject(ProblemCode::MalformedRequest, detail))
+    parsed.ok_or_else(|| malformed(detail))
 }
 
 /// Returns whether a resume token includes an anchor. A client that sends an anchor skips the
@@ -275,20 +275,17 @@ async fn start_watch(
 }
 
 fn invalid_token() -> ApiError {
-    reject(
-        ProblemCode::MalformedRequest,
-        "invalid resume token: `from` must be the token of a `progress` event",
-    )
+    malformed("invalid resume token: `from` must be the token of a `progress` event")
 }
 
 fn watch_rejection(app: &App, error: WatchError) -> ApiError {
     match error {
-        WatchError::Request(error) => request_rejection(error, app.service().view().as_deref()),
+        WatchError::Request(error) => app.rejection(error),
         WatchError::CutOff { partition } => {
             let problem = Problem::new(ProblemCode::NoLeader, error.to_string());
             problem.with_partition(partition).with_hint("kvctl status").into()
         }
-        WatchError::OtherKeys => reject(ProblemCode::MalformedRequest, error.to_string()),
+        WatchError::OtherKeys => malformed(error.to_string()),
         WatchError::TooOld { now, is_rolled_back: rolled_back } => {
             let cause = match rolled_back {
                 true => {

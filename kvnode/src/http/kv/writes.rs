@@ -3,7 +3,7 @@
 
 use std::str::FromStr;
 
-use http::header::{HeaderMap, HeaderName};
+use http::HeaderMap;
 use kvapi::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW, KV_TTL};
 use kvapi::problem::{Outcome, Problem, Retry};
 use kvapi::{ProblemCode, Ttl};
@@ -12,7 +12,8 @@ use kvcore::partition::{
     Action, Bound, Bounds, IdempotencyError, IdempotencyKey, Lifetime, WriteResult,
 };
 
-use crate::frontend::rejection::{ApiError, overloaded, reject};
+use super::key_params::single_header;
+use crate::frontend::rejection::{ApiError, malformed, overloaded};
 use crate::http::server::app::App;
 
 /// Default retention of an idempotency key, in seconds.
@@ -30,13 +31,11 @@ pub fn parse_idempotency_key(
     headers: &HeaderMap,
 ) -> Result<Option<IdempotencyKey>, ApiError> {
     let Some(name) = single_header(headers, &IDEMPOTENCY_KEY)? else {
-        return match headers.contains_key(KV_IDEMPOTENCY_WINDOW) {
-            true => {
-                let detail = format!("`{KV_IDEMPOTENCY_WINDOW}` requires an `{IDEMPOTENCY_KEY}`");
-                Err(reject(ProblemCode::MalformedRequest, detail))
-            }
-            false => Ok(None),
-        };
+        if headers.contains_key(KV_IDEMPOTENCY_WINDOW) {
+            let detail = format!("`{KV_IDEMPOTENCY_WINDOW}` requires an `{IDEMPOTENCY_KEY}`");
+            return Err(malformed(detail));
+        }
+        return Ok(None);
     };
     let window_seconds = parse_window_seconds(headers)?;
 
@@ -58,7 +57,7 @@ pub fn parse_idempotency_key(
     if !idempotency_key.is_valid() || idempotency_key.as_sent() != idempotency_key.text {
         let max = IdempotencyKey::BYTES_MAX;
         let detail = format!("`{IDEMPOTENCY_KEY}` must be 1 to {max} visible ASCII characters");
-        return Err(reject(ProblemCode::MalformedRequest, detail));
+        return Err(malformed(detail));
     }
 
     Ok(Some(idempotency_key.in_any_spelling()))
@@ -75,22 +74,9 @@ fn parse_window_seconds(headers: &HeaderMap) -> Result<u64, ApiError> {
         Ok(seconds) if text == seconds.to_string() && (1..=max).contains(&seconds) => Ok(seconds),
         _ => {
             let detail = format!("`{KV_IDEMPOTENCY_WINDOW}` must be between 1 and {max} seconds");
-            Err(reject(ProblemCode::MalformedRequest, detail))
+            Err(malformed(detail))
         }
     }
-}
-
-fn single_header<'a>(
-    headers: &'a HeaderMap,
-    name: &HeaderName,
-) -> Result<Option<&'a str>, ApiError> {
-    let mut values = headers.get_all(name).iter();
-    let Some(value) = values.next() else { return Ok(None) };
-    let text = value.to_str().ok().filter(|_| values.next().is_none());
-    text.map(Some).ok_or_else(|| {
-        let detail = format!("invalid `{name}` header");
-        reject(ProblemCode::MalformedRequest, detail)
-    })
 }
 
 /// The keyword that an operation accepts as a TTL, besides a number or a timestamp.
@@ -110,8 +96,6 @@ pub fn requested_lifetime(
     headers: &HeaderMap,
     keyword: TtlKeyword,
 ) -> Result<Option<Lifetime>, ApiError> {
-    let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
-
     let from_parameter = parameter.map(|text| parse_ttl(text, keyword));
     let from_parameter = from_parameter.transpose().map_err(malformed)?;
     let Some(header) = single_header(headers, &KV_TTL)? else { return Ok(from_parameter) };
@@ -119,8 +103,7 @@ pub fn requested_lifetime(
     let from_header = parse_ttl(header, keyword)
         .map_err(|reason| malformed(format!("invalid `KV-TTL` header: {reason}")))?;
     if from_parameter.is_some_and(|lifetime| lifetime != from_header) {
-        let detail = "the `ttl` parameter and the `KV-TTL` header differ: send only one";
-        return Err(reject(ProblemCode::MalformedRequest, detail));
+        return Err(malformed("the `ttl` parameter and the `KV-TTL` header differ: send only one"));
     }
 
     Ok(Some(from_header))
@@ -154,36 +137,33 @@ pub fn parse_ttl(text: &str, keyword: TtlKeyword) -> Result<Lifetime, String> {
 /// Returns the problem for a write that had no effect, or `None` if the write succeeded.
 #[must_use]
 pub fn problem_of(result: &WriteResult) -> Option<Problem> {
-    let problem = |code, detail: String| Some(Problem::new(code, detail));
-    match *result {
+    Some(match *result {
         WriteResult::Put(_)
         | WriteResult::Deleted(_)
         | WriteResult::Incremented { .. }
         | WriteResult::Touched(_)
         | WriteResult::Read(_)
-        | WriteResult::Checked => None,
-        WriteResult::ReadOmitted(_) => Some(value_missing()),
+        | WriteResult::Checked => return None,
+        WriteResult::ReadOmitted(_) => value_missing(),
         WriteResult::ReadSkipped => {
             let detail = "the value does not fit in the batch response: read the key separately";
-            problem(ProblemCode::ValueTooLarge, detail.to_owned())
+            Problem::new(ProblemCode::ValueTooLarge, detail)
         }
         WriteResult::ConditionFailed(Some(version)) => {
             let detail = format!("the key has version {version}");
-            let problem = Problem::new(ProblemCode::PreconditionFailed, detail);
-            Some(problem.with_version(version.get()))
+            Problem::new(ProblemCode::PreconditionFailed, detail).with_version(version.get())
         }
         WriteResult::ConditionFailed(None) => {
-            problem(ProblemCode::PreconditionFailed, "the key does not exist".to_owned())
+            Problem::new(ProblemCode::PreconditionFailed, "the key does not exist")
         }
-        WriteResult::Absent => problem(ProblemCode::NotFound, "key not found".to_owned()),
+        WriteResult::Absent => Problem::new(ProblemCode::NotFound, "key not found"),
         WriteResult::NotANumber(version) => {
             let detail = "the value is not a 64-bit decimal integer";
-            let problem = Problem::new(ProblemCode::NotANumber, detail);
-            Some(problem.with_version(version.get()))
+            Problem::new(ProblemCode::NotANumber, detail).with_version(version.get())
         }
         WriteResult::Overflow(version) => {
             let detail = "the result would overflow a 64-bit integer";
-            Some(Problem::new(ProblemCode::Overflow, detail).with_version(version.get()))
+            Problem::new(ProblemCode::Overflow, detail).with_version(version.get())
         }
         WriteResult::OutOfBounds { version, number, bound } => {
             let beyond = match bound {
@@ -192,13 +172,13 @@ pub fn problem_of(result: &WriteResult) -> Option<Problem> {
             };
             let detail = format!("the counter is {number}, and the result would be {beyond}");
             let etag = version.map(|version| kvapi::headers::etag(version.get()));
-            Some(Problem { etag, ..Problem::new(ProblemCode::PreconditionFailed, detail) })
+            Problem { etag, ..Problem::new(ProblemCode::PreconditionFailed, detail) }
         }
         WriteResult::TooLong { bytes, bytes_max } => {
             let detail = format!("the value would be {bytes} bytes; the limit is {bytes_max}");
-            problem(ProblemCode::ValueTooLarge, detail)
+            Problem::new(ProblemCode::ValueTooLarge, detail)
         }
-    }
+    })
 }
 
 /// Returns the problem for a write that was rejected because of its idempotency key.

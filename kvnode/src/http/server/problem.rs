@@ -8,7 +8,7 @@ use kvapi::{ConditionError, KeyPathError, Problem, ProblemCode};
 use kvcore::decisions::bootstrap::InitError;
 
 use crate::control::commands::CommandError;
-use crate::frontend::rejection::{ApiError, error_chain, reject, request_rejection};
+use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::rpc::error::RequestError;
 use crate::service::TransferError;
 
@@ -49,7 +49,7 @@ pub const OLD_SEED_HINT: &str = "upgrade the seed's cluster to 0.6.0, and run `k
 /// Maps an error from bootstrapping a cluster.
 #[must_use]
 pub fn init_rejection(error: InitError) -> ApiError {
-    let detail = error_chain(&error);
+    let detail = storage::chain(&error);
     let problem = |code| Problem::new(code, detail);
 
     ApiError::from(match error {

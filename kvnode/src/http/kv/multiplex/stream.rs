@@ -20,7 +20,7 @@ use http::{Method, Version};
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use kvapi::multiplex::{CALLS_MAX, Frame, Kind, PART_BYTES_MAX, encode_control, encode_response};
-use kvapi::{KeyCall, KeyPath, ProblemCode};
+use kvapi::{KeyCall, KeyPath};
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 use tokio::task::yield_now;
@@ -34,7 +34,7 @@ use crate::frontend::auth::Caller;
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
 use crate::frontend::quotas::Quotas;
 use crate::frontend::reading::BodyError;
-use crate::frontend::rejection::{ApiError, body_rejection, reject};
+use crate::frontend::rejection::{ApiError, body_rejection, malformed};
 use crate::http::server::app::App;
 use crate::http::server::body::RequestBody;
 use crate::http::server::dispatch::{KeyResponse, finish};
@@ -261,7 +261,6 @@ impl Context {
         let rejected = |rejection: ApiError, method: &Method, operation| {
             Ok(finish(app, rejection.into_response(), method, operation, started))
         };
-        let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
 
         let bytes = CALL_OVERHEAD_BYTES + frame.head.len() + frame.body.len();
         let (mut head, body) = match frame.into_request() {
@@ -278,7 +277,7 @@ impl Context {
         let Some(key) = KeyPath::split(head.uri.path()).filter(|key| key.call == KeyCall::Kv)
         else {
             let detail = "only requests for /v1/kv/{key} and /v1/kv64/{key} can be multiplexed";
-            return rejected(malformed(detail.to_owned()), &head.method, Operation::Other);
+            return rejected(malformed(detail), &head.method, Operation::Other);
         };
 
         let Some(_memory) = self.origin.quotas.bodies.try_admit(bytes) else {
