@@ -236,16 +236,14 @@ impl Table {
     fn new(limits: RateLimits, nodes: usize, old: Option<&Self>) -> Self {
         let buckets = |(prefix, limit): (&Bytes, &RateLimit)| {
             let old = old.and_then(|old| old.buckets.get(prefix));
-            let buckets = [limit.reads, limit.writes].into_iter().enumerate().map(
-                |(access, limit)| match old.map(|old| &old[access]).filter(|old| old.limit == limit)
-                {
-                    Some(same) => Arc::clone(same),
-                    None => Arc::new(Bucket::new(limit, nodes)),
-                },
-            );
-            let mut buckets = buckets.collect::<Vec<_>>().into_iter();
-            let mut next = || buckets.next().expect("there are two");
-            (prefix.clone(), [next(), next()])
+            let bucket = |access: Access, limit: Option<u64>| {
+                let same = old.map(|old| &old[access as usize]).filter(|old| old.limit == limit);
+                same.map_or_else(|| Arc::new(Bucket::new(limit, nodes)), Arc::clone)
+            };
+            (
+                prefix.clone(),
+                [bucket(Access::Read, limit.reads), bucket(Access::Write, limit.writes)],
+            )
         };
         Self {
             lengths: limits.keys().map(Bytes::len).collect(),

@@ -184,7 +184,8 @@ fn all_keys(prefix: Bytes, after: Option<Bytes>) -> KeyRange {
 /// Returns a page, and the key after which the next page begins.
 async fn list(client: Client<'_>, range: KeyRange) -> Result<(KeyPage, Option<Bytes>), Reply> {
     let Client { deadline, ticket, .. } = client;
-    let listed = client.service().list(range, ScanOrder::Partition, [].into(), deadline, ticket);
+    let skipped = Default::default();
+    let listed = client.service().list(range, ScanOrder::Partition, skipped, deadline, ticket);
     let page = listed.await.map_err(|error| client.failure(error))?;
     let last = page.records.last().filter(|_| page.more).map(|(key, _)| key.clone());
     Ok((page, last))

@@ -30,6 +30,7 @@ pub(super) async fn execute(
     operations: Operations,
     quota: &Pool,
 ) -> Result<Response, ApiError> {
+    // The body's share of the request buffer stays in `operations` until this function returns.
     let Operations { mode, writes, stamp, options, ticket, response_format: format, .. } =
         operations;
     let Some(first) = writes.first() else {

@@ -349,11 +349,12 @@ async fn read_value(request: &mut KeyWrite<'_>) -> Result<BufferedBody, ApiError
 
 /// Executes a write and maps its outcome to a response.
 async fn write(
-    &mut KeyWrite { app, head, caller, key, .. }: &mut KeyWrite<'_>,
+    request: &mut KeyWrite<'_>,
     action: Action,
     idempotency_key: Option<IdempotencyKey>,
     conditions: &WriteConditions,
 ) -> Result<Response, ApiError> {
+    let KeyWrite { app, head, caller, key, .. } = *request;
     let is_idempotent = idempotency_key.is_some();
     let stamp = StampHeader::parse(app, &head.headers)?.require(idempotency_key.as_ref())?;
     let options = request_options(app, head)?;
