@@ -42,7 +42,7 @@ use kvapi::{Directory, DirectoryNode, Health, LeaderHint, LocateAnswer, OwnerHin
 use kvcore::cluster::{ClusterState, NodeRecord, node_state};
 use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::survey::Survey;
-use kvcore::report::{RaftRole, ReplicaReport, Reports};
+use kvcore::report::{RaftReport, RaftRole, ReplicaReport, Reports};
 use migration::Phase;
 use placement::{
     Epoch, NodeId, NodeName, NodeState, OwnerRole, PartitionBits, Placement, Redundancy,
@@ -250,9 +250,23 @@ pub fn usage(view: &View, reports: &Reports) -> Usage {
     usage
 }
 
-/// Returns one replica of each reported partition, with its node.
+/// Returns one replica of each reported partition, with its node: the leader, if there is one.
 #[must_use]
 pub fn most_advanced_replicas(reports: &Reports) -> Vec<(NodeId, &ReplicaReport)> {
+    best_replicas(reports, |raft| (raft.role == RaftRole::Leader, raft.applied))
+}
+
+/// Like [`most_advanced_replicas`], but returns replicas that have applied every acknowledged write. A
+/// new leader may not have done so yet.
+#[must_use]
+pub fn newest_replicas(reports: &Reports) -> Vec<(NodeId, &ReplicaReport)> {
+    best_replicas(reports, |raft| (raft.applied, raft.role == RaftRole::Leader))
+}
+
+fn best_replicas<R: Ord>(
+    reports: &Reports,
+    rank: impl Fn(&RaftReport) -> R,
+) -> Vec<(NodeId, &ReplicaReport)> {
     let mut replicas = Vec::new();
     for (node, report) in reports {
         let usable = report
@@ -262,9 +276,7 @@ pub fn most_advanced_replicas(reports: &Reports) -> Vec<(NodeId, &ReplicaReport)
         replicas.extend(usable.map(|replica| (*node, replica)));
     }
 
-    replicas.sort_by_key(|(_, ReplicaReport { partition, raft, .. })| {
-        (*partition, Reverse((raft.role == RaftRole::Leader, raft.applied)))
-    });
+    replicas.sort_by_key(|(_, replica)| (replica.partition, Reverse(rank(&replica.raft))));
     replicas.dedup_by_key(|(_, replica)| replica.partition);
     replicas
 }
@@ -450,4 +462,22 @@ fn redundancy_sentence(redundancy: &Redundancy) -> String {
         redundancy.replication_factor,
         count(zones, "zone")
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_cluster::{first_view, reports};
+
+    #[test]
+    fn the_newest_replica_is_the_leader_unless_another_has_applied_more() {
+        let mut reports = reports(&first_view(), &[]);
+        let leader = most_advanced_replicas(&reports)[0].0;
+        assert_eq!(newest_replicas(&reports)[0].0, leader);
+
+        let (&former, report) = reports.iter_mut().find(|(node, _)| **node != leader).unwrap();
+        report.replicas[0].raft.applied += 1;
+        assert_eq!(newest_replicas(&reports)[0].0, former);
+        assert_eq!(most_advanced_replicas(&reports)[0].0, leader);
+    }
 }

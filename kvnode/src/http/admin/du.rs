@@ -92,8 +92,10 @@ async fn measure(
     let mut usage = DiskUsage::default();
     let mut assigned: BTreeMap<NodeId, Vec<PartitionId>> =
         reports.keys().map(|node| (*node, Vec::new())).collect();
-    for (node, replica) in status::most_advanced_replicas(&reports) {
+    for (node, replica) in status::newest_replicas(&reports) {
         assigned.entry(node).or_default().push(replica.partition);
+    }
+    for (_, replica) in status::most_advanced_replicas(&reports) {
         usage.partitions_stale += u32::from(replica.raft.role != RaftRole::Leader);
     }
 
