@@ -41,7 +41,10 @@ pub(super) async fn execute(
     let is_idempotent = first.idempotency_key.is_some();
     let is_transaction = mode == Mode::Transaction;
 
-    let bytes: usize = writes.iter().map(Write::size).sum();
+    // A transaction's idempotency key does not count toward the limit.
+    let key = first.idempotency_key.as_ref().filter(|_| is_transaction);
+    let key_bytes = key.map_or(0, |key| key.text.len());
+    let bytes = writes.iter().map(Write::size).sum::<usize>() - key_bytes;
     if bytes > ATOMIC_BYTES_MAX {
         let name = if is_transaction { "transaction" } else { "atomic batch" };
         let detail = format!("the {name} is {bytes} bytes; the limit is {ATOMIC_BYTES_MAX}");

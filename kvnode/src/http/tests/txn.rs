@@ -50,6 +50,20 @@ async fn a_transaction_takes_any_tags_and_returns_a_result_for_each_operation() 
 }
 
 #[tokio::test]
+async fn an_idempotency_key_does_not_lower_the_size_limit() {
+    let server = TestServer::bootstrapped().await;
+    for (excess, status) in [(0, 200), (1, 413)] {
+        // Each operation counts 48 bytes more than its key and value.
+        let value = "v".repeat((64 << 10) - 48 - 2 + excess);
+        let put = |number| json!({"op": "put", "key": format!("{number:02}"), "value": value});
+
+        let (response, _) =
+            txn(&server, "Idempotency-Key: k\r\n", (0..64).map(put).collect()).await;
+        assert_eq!(response.status, status);
+    }
+}
+
+#[tokio::test]
 async fn a_failed_operation_is_named_and_nothing_changes() {
     let server = TestServer::bootstrapped().await;
     let ops = json!([put("a"), {"op": "check", "key": "b", "if_match": "*"}]);
