@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use kvapi::Outcome;
 use kvredis::operation::PartialRead;
 use kvredis::pipeline::{GroupKind, MEAN_REPLY_BYTES_MAX, Unit, group_replies, group_transaction};
 use kvredis::script::Script;
@@ -15,7 +16,6 @@ use crate::frontend::auth::Permission;
 use crate::frontend::quotas::Quotas;
 use crate::router::Site;
 use crate::router::reads::{Charge, Omit, Read, ReadConsistency};
-use crate::rpc::error::Outcome;
 use crate::runtime::response_reservation::ResponseReservation;
 
 /// A group takes no further scripts once their texts have this size.

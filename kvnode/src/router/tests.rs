@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use kvapi::Outcome;
 use kvapi::scan::ScanOrder;
 use kvcore::listing::{KeyRange, ScanResult};
 use kvcore::message::PeerMessage;
@@ -33,7 +34,7 @@ use crate::replica::scan::Scans;
 use crate::replica::scripts::Scripts;
 use crate::replica::store::LocalStore;
 use crate::replica::transactions::TransactionQueues;
-use crate::rpc::error::{Outcome, RequestError};
+use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::memory::Pool;
 use crate::transport::tests::support::{CLUSTER, member, registration, socket, state};

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use kvapi::Outcome;
 use kvcore::GroupId;
 use kvcore::partition::WriteOutcome;
 use kvcore::routing::writes::{Encoding, WriteRequest, Writer};
@@ -12,7 +13,7 @@ use super::request::Request;
 use super::{RequestOptions, Router, Served};
 use crate::rate_limits::Grant;
 use crate::replica::sizes::check_command;
-use crate::rpc::error::{Outcome, RequestError};
+use crate::rpc::error::RequestError;
 
 impl Router {
     /// Executes a write on the leaders of its keys.

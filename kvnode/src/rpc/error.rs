@@ -1,5 +1,6 @@
 //! Request errors: why a request failed, and whether it took effect.
 
+use kvapi::Outcome;
 use kvcore::Overload;
 use kvcore::partition::{Closure, Limits};
 use kvcore::stamp::StampRejection;
@@ -10,15 +11,6 @@ use thiserror::Error;
 
 use crate::rate_limits::LimitExceeded;
 use crate::storage_quotas::QuotaExceeded;
-
-/// Whether a failed request took effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// The request was not applied and never will be.
-    NotApplied,
-    /// The request may have been applied, or may be applied later.
-    Unknown,
-}
 
 /// Why a request was not served.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -58,10 +58,7 @@ fn data_requests_fail_with_the_outcome_that_the_router_states() {
     ];
     let view = first_view();
     for (error, status, code) in table {
-        let want = match error.outcome() {
-            crate::rpc::error::Outcome::NotApplied => Outcome::NotApplied,
-            crate::rpc::error::Outcome::Unknown => Outcome::Unknown,
-        };
+        let want = error.outcome();
         for view in [None, Some(&view)] {
             let rejection = request_rejection(error.clone(), view);
             check(&rejection, status, code);
