@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 
 use kvcore::log_summary::{Anchor, AppliedLog};
 use kvcore::partition::{Command, EventAvailability, KeyEvent, Prefixes};
+use kvcore::transaction::serve::Replica;
 use kvcore::watch::events::{
     Confirmation, EventCursor, EventsFound, PartitionUpdate, Retention, SILENCE_MAX,
 };
-use kvcore::{Generation, GroupId, LogIndex, Rejection, Reply, Time, Version};
+use kvcore::{GroupId, LogIndex, Rejection, Reply, Time, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
 use tokio::sync::broadcast;
@@ -22,7 +23,6 @@ use tokio::time::timeout_at;
 use super::hung_reads::unless;
 use super::resolved::complete_at;
 use super::store::LocalStore;
-use crate::core_handle::groups::LocalReplica;
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
 
@@ -50,8 +50,7 @@ struct Candidate {
     /// The cursor's index in the request.
     index: usize,
     cursor: EventCursor,
-    replica: LocalReplica,
-    generation: Generation,
+    replica: Replica,
     applied: LogIndex,
     is_current: bool,
     /// Every write that was acknowledged before this time has been applied.
@@ -213,7 +212,7 @@ impl LocalStore {
         let mut candidates = Vec::new();
         for (&index, resolved_at) in indexes.iter().zip(times) {
             let cursor = cursors[index];
-            let Some(replica) = self.replica(cursor.partition) else {
+            let Ok(replica) = Replica::of(self, cursor.partition) else {
                 response.found.unserved.push(cursor.partition);
                 continue;
             };
@@ -225,13 +224,11 @@ impl LocalStore {
             }
 
             let applied = replica.gate.applied();
-            let generation = replica.gate.generation();
             if applied > cursor.seen {
                 candidates.push(Candidate {
                     index,
                     cursor,
                     replica,
-                    generation,
                     applied,
                     is_current,
                     complete_at: resolved_at,
@@ -284,10 +281,9 @@ impl LocalStore {
 
         let mut quiet = Vec::new();
         for (candidate, read) in page {
-            let Candidate { index, cursor, replica, generation, applied, is_current, complete_at } =
-                candidate;
+            let Candidate { index, cursor, replica, applied, is_current, complete_at } = candidate;
             let partition = cursor.partition;
-            if !self.is_current(partition, &replica, generation) {
+            if !replica.is_current(self) {
                 // The replica's data was replaced during the read.
                 continue;
             }
@@ -311,7 +307,7 @@ impl LocalStore {
                 }
                 Ok(Found::Truncated) => found.truncated.push(partition),
                 Err(error) => {
-                    self.read_failed(partition, Some(generation), &error);
+                    self.read_failed(partition, Some(replica.generation), &error);
                     found.unserved.push(partition);
                 }
             }

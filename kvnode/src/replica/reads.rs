@@ -12,7 +12,7 @@ use kvapi::Consistency;
 use kvcore::Rejection;
 use kvcore::partition::Record;
 use kvcore::read_gate::ReadTicket;
-use kvcore::transaction::serve::{self, Cached, Store, Stored, expires_ms};
+use kvcore::transaction::serve::{self, Cached, Replica, Store, Stored, expires_ms};
 use placement::{NodeId, PartitionId};
 
 use super::sizes::check_key;
@@ -151,7 +151,9 @@ impl LocalStore {
             (record, None)
         } else {
             let bound = self.staleness_bound(partition).ok_or_else(|| self.no_replica())?;
-            let read = self.read_in_memory(&replica, partition, key);
+            let gate = Arc::clone(&replica.gate);
+            let data = Replica { partition, generation: gate.generation(), gate };
+            let read = self.read_in_memory(&data, key);
             let Cached::Hit(record) = immediately(read)? else { return Ok(None) };
             // If the staleness is unknown, fall back to the slow path.
             let Some(age_ms) = bound.age_ms() else { return Ok(None) };
@@ -200,22 +202,17 @@ impl LocalStore {
     }
 
     /// Like [`serve::read_stored`], but only from memory.
-    async fn read_in_memory(
-        &self,
-        replica: &LocalReplica,
-        partition: PartitionId,
-        key: &[u8],
-    ) -> Result<Cached, Rejection> {
-        replica.gate.check_key(partition, key)?;
-        let generation = replica.gate.generation();
-        if serve::may_be_locked(self, &replica.gate, (partition, generation), key).await? {
+    async fn read_in_memory(&self, replica: &Replica, key: &[u8]) -> Result<Cached, Rejection> {
+        let Replica { partition, ref gate, generation } = *replica;
+        gate.check_key(partition, key)?;
+        if serve::may_be_locked(self, gate, (partition, generation), key).await? {
             return Ok(Cached::Miss);
         }
 
         let row = self.cached_row(partition, generation, key).await?;
         Ok(match row {
-            Cached::Hit(record) if self.is_current(partition, replica, generation) => {
-                let clock_ms = replica.gate.clock_ms(clock::now());
+            Cached::Hit(record) if replica.is_current(self) => {
+                let clock_ms = gate.clock_ms(clock::now());
                 Cached::Hit(record.filter(|record| expires_ms(record) > clock_ms))
             }
             Cached::Hit(_) | Cached::Miss => Cached::Miss,
@@ -226,12 +223,11 @@ impl LocalStore {
     /// does not own the partition, has not caught up since the process started, or cannot tell yet what
     /// has expired.
     fn staleness_bound(&self, partition: PartitionId) -> Option<StalenessBound> {
-        let replica = self.replica(partition).filter(|_| self.owns(partition))?;
-        if replica.gate.is_clock_guessed() {
+        let gate = self.replica(partition).filter(|_| self.owns(partition))?.gate;
+        if gate.is_clock_guessed() {
             return None;
         }
 
-        let gate = Arc::clone(&replica.gate);
         let ticket = gate.begin_read(clock::now(), Duration::ZERO);
         let complete_at = gate.complete_at();
         (ticket.is_some() || complete_at.is_some()).then_some(StalenessBound {

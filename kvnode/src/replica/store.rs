@@ -205,18 +205,6 @@ impl LocalStore {
         self.groups.load().of_partition(partition).is_some_and(|group| group.is_leader)
     }
 
-    /// Whether the replica and its generation are still current. Call it after a read, because the
-    /// data of a removed replica or a replaced generation may be swept during the read.
-    pub(crate) fn is_current(
-        &self,
-        partition: PartitionId,
-        replica: &LocalReplica,
-        generation: Generation,
-    ) -> bool {
-        let same = |now: LocalReplica| Arc::ptr_eq(&now.gate, &replica.gate);
-        self.replica(partition).is_some_and(same) && replica.gate.generation() == generation
-    }
-
     /// Returns whether a generation may have wrong rows. Disputed rows count only for a linearizable
     /// read.
     pub(crate) fn may_be_wrong(

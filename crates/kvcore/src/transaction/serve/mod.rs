@@ -142,7 +142,7 @@ impl Replica {
 
     /// Call this after a read, because the data of a removed replica or a replaced generation may
     /// be swept during the read.
-    fn is_current(&self, store: &impl Store) -> bool {
+    pub fn is_current(&self, store: &impl Store) -> bool {
         store.gate(self.partition).is_ok_and(|gate| Arc::ptr_eq(&gate, &self.gate))
             && self.gate.generation() == self.generation
     }
