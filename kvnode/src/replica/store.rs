@@ -12,9 +12,10 @@ use kvcore::decisions::hold_budget::HoldBudget;
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::stamp::Stamp;
 use kvcore::transaction::serve::rounds::WaitingRead;
+use kvcore::transaction::serve::{Cached, Store};
 use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Rejection, Reply};
 use placement::{NodeId, PartitionId};
-use storage::{CacheLookup, Database, ReadPoint, StorageError, chain};
+use storage::{Database, ReadPoint, StorageError, chain};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout_at;
 
@@ -226,19 +227,10 @@ impl LocalStore {
         generation: Generation,
         key: &Bytes,
     ) -> Result<Option<Bytes>, Rejection> {
-        let cached = self.database.get_cached(partition, generation, key);
-        match cached.map_err(|error| self.read_failed(partition, Some(generation), &error))? {
-            CacheLookup::Hit(row) => Ok(row),
-            CacheLookup::NotInMemory => self.read_disk(partition, generation, key).await,
+        if let Cached::Hit(row) = self.cached_row(partition, generation, key).await? {
+            return Ok(row);
         }
-    }
 
-    async fn read_disk(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-        key: &Bytes,
-    ) -> Result<Option<Bytes>, Rejection> {
         self.counters.disk.increment(1);
         let database = self.database.clone();
         let key = key.clone();
