@@ -37,28 +37,23 @@ pub(crate) fn check_command(
             check_write(write, value_bytes_max)?;
             Ok(has_valid_idempotency_key(write).then_some(&write.key))
         }
-        Command::Batch(writes) => {
+        Command::Batch(writes) | Command::Series(writes) | Command::Bypass(writes) => {
             for write in writes {
                 check_write(write, value_bytes_max)?;
             }
             let first = writes.first().map(|write| &write.key[..]);
             let has_other_tag =
                 |write: &Write| first.is_none_or(|first| !share_tag(first, &write.key));
+            let is_atomic = matches!(command, Command::Batch(_));
             let is_idempotent = writes.iter().any(|write| write.idempotency_key.is_some());
-            let writes_max =
-                if is_idempotent { Limits::BATCH_MAX } else { Limits::ATOMIC_KEYS_MAX };
+            let writes_max = if is_atomic && !is_idempotent {
+                Limits::ATOMIC_KEYS_MAX
+            } else {
+                Limits::BATCH_MAX
+            };
             let is_valid = writes.len() <= writes_max
                 && writes.iter().all(has_valid_idempotency_key)
-                && !writes.iter().any(has_other_tag);
-            Ok(first.filter(|_| is_valid))
-        }
-        Command::Series(writes) | Command::Bypass(writes) => {
-            for write in writes {
-                check_write(write, value_bytes_max)?;
-            }
-            let first = writes.first().map(|write| &write.key[..]);
-            let is_valid =
-                writes.len() <= Limits::BATCH_MAX && writes.iter().all(has_valid_idempotency_key);
+                && !(is_atomic && writes.iter().any(has_other_tag));
             Ok(first.filter(|_| is_valid))
         }
         Command::Restore { records, above: _ } => {
