@@ -133,7 +133,7 @@ impl LocalStore {
 
             lost.extend(scope.replaced_since(&parts, &self.groups.load_full()));
             if !lost.is_empty() {
-                scope.exclude(lost.into_iter().map(|partition| (partition, None)).collect());
+                scope.exclude(lost);
                 continue;
             }
 

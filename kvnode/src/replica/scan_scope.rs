@@ -45,14 +45,14 @@ impl<'a> Scope<'a> {
     }
 
     /// Stops serving these partitions.
-    pub fn exclude(&mut self, partitions: Vec<Unserved>) {
-        let excluded: BTreeSet<_> = partitions.iter().map(|(partition, _)| *partition).collect();
-        self.led.retain(|led| !excluded.contains(&led.partition));
-        self.unserved.extend(partitions);
+    pub fn exclude(&mut self, partitions: BTreeSet<PartitionId>) {
+        self.led.retain(|led| !partitions.contains(&led.partition));
+        self.unserved.extend(partitions.into_iter().map(|partition| (partition, None)));
     }
 
     pub fn expired_leases(&self, now: Time) -> BTreeSet<PartitionId> {
-        let expired = self.led.iter().filter(|led| led.has_lease_expired(now));
+        let expired =
+            self.led.iter().filter(|led| !led.replica.gate.is_lease_still_valid(&led.ticket, now));
         expired.map(|led| led.partition).collect()
     }
 
@@ -88,10 +88,6 @@ impl LedPartition<'_> {
             logged_ms,
             offset: gate.offset(),
         }
-    }
-
-    fn has_lease_expired(&self, now: Time) -> bool {
-        !self.replica.gate.is_lease_still_valid(&self.ticket, now)
     }
 
     fn is_replaced_since(&self, part: &PartitionInfo, current: &Groups) -> bool {
