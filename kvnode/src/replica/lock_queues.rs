@@ -84,8 +84,9 @@ impl LocalStore {
         };
 
         let now = Instant::now();
-        let ends_at = halfway_to(deadline).min(now + wait.length());
-        let waiting_since = now.checked_sub(wait.waited()).unwrap_or(now);
+        let length = Duration::from_millis(wait.length_ms.min(LockWait::LENGTH_MS_MAX).into());
+        let ends_at = halfway_to(deadline).min(now + length);
+        let waiting_since = now.checked_sub(Duration::from_millis(wait.waited_ms)).unwrap_or(now);
         let mut waiter = self.lock_queues.join(&wait.key, waiting_since, now);
 
         // This read also rejects the request on a follower.

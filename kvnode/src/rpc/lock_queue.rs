@@ -1,7 +1,5 @@
 //! The request and the response of a client that waits for a lock.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -24,14 +22,4 @@ pub enum Turn {
 impl LockWait {
     /// Routers and clients take a longer silence for a hung node.
     pub const LENGTH_MS_MAX: u32 = 500;
-
-    #[must_use]
-    pub fn length(&self) -> Duration {
-        Duration::from_millis(self.length_ms.min(Self::LENGTH_MS_MAX).into())
-    }
-
-    #[must_use]
-    pub fn waited(&self) -> Duration {
-        Duration::from_millis(self.waited_ms)
-    }
 }
