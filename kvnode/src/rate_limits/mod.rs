@@ -211,13 +211,22 @@ impl Limiter {
     /// Returns the recent demand on this node and starts a new measurement. Returns `None` if there
     /// are no limits.
     pub fn demand(&self) -> Option<RatesByPrefix> {
-        Some(self.table.load().as_deref()?.demand(Instant::now()))
+        let table = self.table.load_full()?;
+        let now = Instant::now();
+        let rates = |(prefix, [reads, writes]): (&Bytes, &[Arc<Bucket>; 2])| {
+            (prefix.clone(), Rates { reads: reads.demand(now), writes: writes.demand(now) })
+        };
+        Some(table.buckets.iter().map(rates).collect())
     }
 
     /// Sets this node's shares of the limits.
     pub fn set_shares(&self, shares: &RatesByPrefix) {
-        if let Some(table) = self.table.load().as_deref() {
-            table.set_shares(shares);
+        let Some(table) = self.table.load_full() else { return };
+        for (prefix, rates) in shares {
+            if let Some([reads, writes]) = table.buckets.get(prefix) {
+                reads.set_share(rates.reads);
+                writes.set_share(rates.writes);
+            }
         }
     }
 
@@ -260,22 +269,6 @@ impl Table {
     ) -> impl Iterator<Item = (&'a Bytes, &'a [Arc<Bucket>; 2])> + Clone {
         let prefixes = self.lengths.iter().map_while(|length| key.get(..*length));
         prefixes.filter_map(|prefix| self.buckets.get_key_value(prefix)).filter(|_| !is_marker(key))
-    }
-
-    fn demand(&self, now: Instant) -> RatesByPrefix {
-        let rates = |(prefix, [reads, writes]): (&Bytes, &[Arc<Bucket>; 2])| {
-            (prefix.clone(), Rates { reads: reads.demand(now), writes: writes.demand(now) })
-        };
-        self.buckets.iter().map(rates).collect()
-    }
-
-    fn set_shares(&self, shares: &RatesByPrefix) {
-        for (prefix, Rates { reads, writes }) in shares {
-            if let Some(buckets) = self.buckets.get(prefix) {
-                buckets[0].set_share(*reads);
-                buckets[1].set_share(*writes);
-            }
-        }
     }
 }
 
