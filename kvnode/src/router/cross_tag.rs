@@ -27,7 +27,7 @@ use metrics::counter;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use self::read_set::{OutOfMemory, ReadSet};
+use self::read_set::ReadSet;
 use super::reads::decode;
 use super::route::BACKOFF;
 use super::{Consistency, RequestOptions, Router};
@@ -53,6 +53,7 @@ const PARTITIONS_PER_WRITTEN_MAX: usize = 4;
 enum Setback {
     /// The attempt needs these keys, whose read was slow.
     SlowRead(Vec<Bytes>),
+    /// A record does not fit in the pool.
     OutOfMemory,
     /// A key has changed since it was read.
     Conflict,
@@ -62,12 +63,6 @@ enum Setback {
 impl From<RequestError> for Setback {
     fn from(error: RequestError) -> Self {
         Self::Failed(error)
-    }
-}
-
-impl From<OutOfMemory> for Setback {
-    fn from(OutOfMemory: OutOfMemory) -> Self {
-        Self::OutOfMemory
     }
 }
 

@@ -9,15 +9,12 @@ use kvcore::partition::{Action, Condition, Record, Write};
 use kvredis::transaction::KEYS_MAX;
 use tokio::time::timeout_at;
 
+use super::Setback;
 use crate::rpc::error::RequestError;
 use crate::runtime::memory::{Permit, Pool};
 
 /// Records of up to this size in total do not wait for memory.
 const SMALL_BYTES_MAX: usize = 16 << 10;
-
-/// A record does not fit in the pool.
-#[derive(Debug)]
-pub(super) struct OutOfMemory;
 
 #[derive(Debug)]
 pub(super) struct ReadSet {
@@ -45,12 +42,12 @@ impl ReadSet {
     }
 
     /// Adds the record of a new key. After an error, call [`ReadSet::wait_for_memory`].
-    pub fn insert(&mut self, key: Bytes, record: Option<Record>) -> Result<(), OutOfMemory> {
+    pub(super) fn insert(&mut self, key: Bytes, record: Option<Record>) -> Result<(), Setback> {
         self.bytes += key.len() + record.as_ref().map_or(0, |record| record.value.len());
         if self.bytes > self.memory.bytes() {
             let more = self.bytes - self.memory.bytes();
             if self.bytes > SMALL_BYTES_MAX && self.pool.try_reserve(more).is_none() {
-                return Err(OutOfMemory);
+                return Err(Setback::OutOfMemory);
             }
             self.memory.resize(self.bytes);
         }
