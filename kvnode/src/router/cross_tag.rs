@@ -19,7 +19,7 @@ use futures_util::stream::{self, StreamExt};
 use kvcore::Overload;
 use kvcore::partition::transaction::Failure;
 use kvcore::partition::{Action, Record, Write, WriteResult};
-use kvcore::transaction::driver::{self, Allowance, ListMode, ListRead, ReservationGuard};
+use kvcore::transaction::driver::{self, Allowance, Cluster, ListMode, ListRead, ReservationGuard};
 use kvcore::transaction::reads::KeyRequest;
 use kvcore::transaction::{self, Outcome};
 use kvredis::transaction::{KEYS_MAX, Scope, Transaction, Unreadable, Verdict};
@@ -256,8 +256,7 @@ impl<'a> Run<'a> {
         let partitions = self.to_read.iter().map(|key| self.router.partition_of(key));
         let partitions: Vec<_> = partitions.collect::<Result<_, _>>()?;
         if let Some(partition) = self.router.first_failing(&partitions) {
-            let request = (self.transaction.size(), self.deadline);
-            self.router.transaction_status(partition, false, request).await?;
+            self.router.wait_for_leader(partition, self.transaction.size(), self.deadline).await?;
         }
         Ok(())
     }

@@ -102,7 +102,7 @@ impl Cluster for Router {
     }
 
     fn first_failing(&self, partitions: &[PartitionId]) -> Option<PartitionId> {
-        Router::first_failing(self, partitions)
+        self.find_outage(partitions, |_| true)
     }
 
     fn admit_waiting(&self, bytes: usize) -> Option<Permit> {

@@ -16,6 +16,7 @@ use kvcore::GroupId;
 use kvcore::cluster::Health;
 use kvcore::routing::reads::Reader;
 use kvcore::routing::shared;
+use kvcore::transaction::driver::Cluster;
 use kvcore::transaction::serve;
 use kvcore::watch::events::LEADER_SEARCHES_MAX;
 use parking_lot::RwLock;
@@ -56,7 +57,7 @@ pub(super) struct Outages {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Outage {
+pub(super) struct Outage {
     first_failure: Instant,
     last_failure: Instant,
 }
@@ -125,17 +126,12 @@ impl Router {
         })
     }
 
-    /// Returns the first of these partitions whose last request failed.
-    pub(super) fn first_failing(&self, partitions: &[PartitionId]) -> Option<PartitionId> {
-        self.find_outage(partitions, |_| true)
-    }
-
     /// Returns whether the last request to a key's partition has failed.
     pub(crate) fn is_failing(&self, key: &[u8]) -> bool {
         self.view().is_some_and(|view| self.first_failing(&[view.ring.partition_of(key)]).is_some())
     }
 
-    fn find_outage(
+    pub(super) fn find_outage(
         &self,
         partitions: &[PartitionId],
         is_wanted: impl Fn(Outage) -> bool,

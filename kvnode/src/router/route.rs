@@ -213,10 +213,7 @@ impl Network for Router {
     }
 
     fn set_unresponsive(&self, node: NodeId, is_unresponsive: bool) {
-        match is_unresponsive {
-            true => self.unresponsive.add(node),
-            false => self.unresponsive.remove(node),
-        }
+        self.unresponsive.set(node, is_unresponsive);
     }
 
     fn note_reachable(&self, partition: PartitionId, is_reachable: bool) {

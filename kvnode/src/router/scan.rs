@@ -327,7 +327,7 @@ impl Router {
         }
 
         if node != self.node.id() {
-            self.unresponsive.add(node);
+            self.unresponsive.set(node, true);
         }
         Ok(all_unserved(partitions))
     }
@@ -346,7 +346,7 @@ impl Router {
 
         match self.call(node, request, deadline).await {
             Ok(PeerResponse::Scanned(result)) => {
-                self.unresponsive.remove(node);
+                self.unresponsive.set(node, false);
                 let Some((partition, is_overdue)) = result.locked else { return Ok(result) };
                 return Err(RequestError::Locked { partition, is_overdue });
             }
@@ -362,7 +362,7 @@ impl Router {
             Err(CallError::NotSent(NotSent::Overloaded)) => {
                 return Err(RequestError::Overloaded(Overload::PeerQueue));
             }
-            Err(CallError::Lost | CallError::Deadline) => self.unresponsive.add(node),
+            Err(CallError::Lost | CallError::Deadline) => self.unresponsive.set(node, true),
             Ok(_) | Err(CallError::NotSent(_)) => {}
         }
         Ok(all_unserved(partitions))

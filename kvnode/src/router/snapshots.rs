@@ -142,7 +142,7 @@ impl Router {
         let _timer = Timer::start(Phase::Reading);
         match self.call(node, PeerRequest::ReadSnapshots(batch), deadline).await {
             Ok(PeerResponse::Snapshots(results)) => return results,
-            Err(CallError::Lost | CallError::Deadline) => self.unresponsive.add(node),
+            Err(CallError::Lost | CallError::Deadline) => self.unresponsive.set(node, true),
             Ok(_) | Err(CallError::NotSent(_)) => {}
         }
         Vec::new()

@@ -398,7 +398,7 @@ async fn an_outdated_route_counts_as_misrouting_but_avoiding_an_unresponsive_lea
     router.write(put(&key), within(LONG)).await.unwrap();
     for _ in 0..50 {
         // As if a request with a short timeout had just timed out.
-        router.unresponsive.add(NodeId::from_u128(2));
+        router.unresponsive.set(NodeId::from_u128(2), true);
         router.write(put(&key), within(LONG)).await.unwrap();
     }
     assert_eq!(router.take_misrouted_per_mille(), 0);

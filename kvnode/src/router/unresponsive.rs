@@ -23,15 +23,11 @@ impl UnresponsiveNodes {
         since.get(&node).is_some_and(|at| at.elapsed() < AVOIDED_FOR)
     }
 
-    /// Records that a request was sent to the node and got no response.
-    pub fn add(&self, node: NodeId) {
-        let mut since = self.since.write();
-        since.insert(node, Instant::now());
-    }
-
-    /// Records that the node has responded.
-    pub fn remove(&self, node: NodeId) {
-        if self.contains(node) {
+    /// Records that a request was sent to the node and got no response, or that the node has responded.
+    pub fn set(&self, node: NodeId, is_unresponsive: bool) {
+        if is_unresponsive {
+            self.since.write().insert(node, Instant::now());
+        } else if self.contains(node) {
             self.since.write().remove(&node);
         }
     }

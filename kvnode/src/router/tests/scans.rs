@@ -13,7 +13,7 @@ async fn scan(router: &Router) -> Result<(), RequestError> {
 async fn a_scan_asks_a_busy_leader_again_before_a_node_that_is_known_to_hang() {
     let busy = Script::new([Reaction::Reject(Rejection::DeadlineExceeded), Reaction::Apply]);
     let setup = setup([Script::default(), busy, Script::new([Reaction::Hang])]).await;
-    setup.router.unresponsive.add(NodeId::from_u128(3));
+    setup.router.unresponsive.set(NodeId::from_u128(3), true);
     scan(&setup.router).await.unwrap();
     assert_eq!(setup.scripts[2].requests(), 0);
 }
