@@ -41,11 +41,8 @@ impl<T> Request<T> {
 
     /// Returns a client's read of keys in one partition.
     pub fn read(read: ReplicaRead, unpack: Unpack<T>) -> Self {
-        let policy = Policy::READ.with_bytes(read.size());
-        let policy = match read.consistency {
-            ReadConsistency::Snapshot | ReadConsistency::Linearizable => policy,
-            ReadConsistency::Stale => policy.on_any_replica(),
-        };
+        let mut policy = Policy::READ.with_bytes(read.size());
+        policy.needs_leader = read.consistency != ReadConsistency::Stale;
         Self::new(PeerRequest::ReadSnapshots(read), policy, unpack)
     }
 }

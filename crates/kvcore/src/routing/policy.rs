@@ -55,12 +55,6 @@ impl Policy {
         Self { bytes, ..self }
     }
 
-    /// Lets any replica serve the request.
-    #[must_use]
-    pub fn on_any_replica(self) -> Self {
-        Self { needs_leader: false, ..self }
-    }
-
     #[must_use]
     pub fn is_read(self) -> bool {
         self.repetition == Repetition::Read

@@ -5,7 +5,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::Poll;
 
 use placement::NodeId;
 
@@ -28,25 +28,20 @@ impl<T, F: Future<Output = AttemptResult<T>>> ReadAttempts<F> {
         }
     }
 
-    /// Waits until the attempt on `node` ends, or another attempt succeeds.
-    pub async fn wait(&mut self, node: NodeId) -> (NodeId, AttemptResult<T>) {
-        poll_fn(|context| self.poll(node, context)).await
-    }
+    /// Waits until the attempt on `awaited` ends, or another attempt succeeds.
+    pub async fn wait(&mut self, awaited: NodeId) -> (NodeId, AttemptResult<T>) {
+        poll_fn(|context| {
+            for index in (0..self.running.len()).rev() {
+                let (_, attempt) = &mut self.running[index];
+                let Poll::Ready(result) = attempt.as_mut().poll(context) else { continue };
 
-    fn poll(
-        &mut self,
-        awaited: NodeId,
-        context: &mut Context<'_>,
-    ) -> Poll<(NodeId, AttemptResult<T>)> {
-        for index in (0..self.running.len()).rev() {
-            let (_, attempt) = &mut self.running[index];
-            let Poll::Ready(result) = attempt.as_mut().poll(context) else { continue };
-
-            let (node, _) = self.running.remove(index);
-            if node == awaited || matches!(result, Ok(Ok(_))) {
-                return Poll::Ready((node, result));
+                let (node, _) = self.running.remove(index);
+                if node == awaited || matches!(result, Ok(Ok(_))) {
+                    return Poll::Ready((node, result));
+                }
             }
-        }
-        Poll::Pending
+            Poll::Pending
+        })
+        .await
     }
 }

@@ -64,7 +64,26 @@ pub async fn route<N: Network, T, F: Future<Output = AttemptResult<T>>>(
     options: RequestOptions,
     call: impl Fn(Attempt) -> F,
 ) -> Result<(T, NodeId), RouteError<N::Error>> {
-    let mut routing = Routing::new(network, ticket, group, policy, options);
+    let waits_for_leader = !options.direct && policy.needs_leader;
+
+    let mut routing = Routing {
+        network,
+        ticket,
+        group,
+        policy,
+        options,
+        outage_partition: group.partition().filter(|_| waits_for_leader),
+        initial_leader: network.known_leader(group),
+        tried: Vec::new(),
+        hint: None,
+        backoff: BACKOFF_MIN,
+        attempt_timeout: network.scaled(ATTEMPT_TIMEOUT).max(ticket.time_allowed()),
+        leader_change_deadline: None,
+        capacity_deadline: None,
+        lock_wait: LockWait::default(),
+        storage_error: None,
+        is_outcome_unknown: false,
+    };
 
     let result = routing.try_candidates(call).await;
     assert!(
@@ -107,36 +126,7 @@ struct Routing<'a, N: Network, A> {
     is_outcome_unknown: bool,
 }
 
-impl<'a, N: Network, A: Ticket> Routing<'a, N, A> {
-    fn new(
-        network: &'a N,
-        ticket: &'a A,
-        group: GroupId,
-        policy: Policy,
-        options: RequestOptions,
-    ) -> Self {
-        let waits_for_leader = !options.direct && policy.needs_leader;
-
-        Self {
-            network,
-            ticket,
-            group,
-            policy,
-            options,
-            outage_partition: group.partition().filter(|_| waits_for_leader),
-            initial_leader: network.known_leader(group),
-            tried: Vec::new(),
-            hint: None,
-            backoff: BACKOFF_MIN,
-            attempt_timeout: network.scaled(ATTEMPT_TIMEOUT).max(ticket.time_allowed()),
-            leader_change_deadline: None,
-            capacity_deadline: None,
-            lock_wait: LockWait::default(),
-            storage_error: None,
-            is_outcome_unknown: false,
-        }
-    }
-
+impl<N: Network, A: Ticket> Routing<'_, N, A> {
     async fn try_candidates<T, F: Future<Output = AttemptResult<T>>>(
         &mut self,
         call: impl Fn(Attempt) -> F,
