@@ -396,10 +396,6 @@ impl Coordinator {
         Action::Send { step: Step { id: self.id, partition }, command: Command::Transaction(step) }
     }
 
-    fn replaced_in(&self, partition: PartitionId) -> Option<TransactionId> {
-        self.reservation.as_ref().and_then(|it| it.id_in(partition))
-    }
-
     fn has_tickets(&self) -> bool {
         self.participants.iter().any(|it| matches!(it.progress, Progress::Prepared { .. }))
     }

@@ -35,11 +35,6 @@ impl Reservation {
         let release = move |partition| (partition, Verdict::Aborted.resolve(self.id, partition));
         self.partitions.into_iter().map(release)
     }
-
-    /// Returns the ID that a step in `partition` must replace.
-    pub(super) fn id_in(&self, partition: PartitionId) -> Option<TransactionId> {
-        self.partitions.binary_search(&partition).is_ok().then_some(self.id)
-    }
 }
 
 impl Coordinator {
@@ -103,6 +98,12 @@ impl Coordinator {
         }
         self.phase = Phase::Paused(partition);
         actions.push(Action::Retry { partition, setback: Setback::Conflict });
+    }
+
+    /// Returns the ID that a step in `partition` must replace.
+    pub(super) fn replaced_in(&self, partition: PartitionId) -> Option<TransactionId> {
+        let reservation = self.reservation.as_ref()?;
+        reservation.partitions.binary_search(&partition).is_ok().then_some(reservation.id)
     }
 
     /// Notes that a prepare has released the locks that it replaces.
