@@ -109,13 +109,10 @@ impl Router {
         });
         let unreadable = |reason: String| RequestError::Storage { reason };
         let opened = opened.await.map_err(|interrupted| unreadable(interrupted.to_string()))?;
-        let opened = match opened {
-            Ok(opened) => opened,
-            Err(error) => {
-                self.store.read_failed(partition, None, &error);
-                return Err(unreadable(error.to_string()));
-            }
-        };
+        let opened = opened.map_err(|error| {
+            self.store.read_failed(partition, None, &error);
+            unreadable(error.to_string())
+        })?;
 
         // The replica may have been removed in the meantime.
         let (point, (record, progress)) = opened.ok_or_else(|| self.no_replica_error(partition))?;
