@@ -88,11 +88,12 @@ impl Node {
         deadline: Instant,
     ) -> Result<(), RequestError> {
         let request = PeerRequest::RecoverGroup0 { evicted: lost_nodes };
-        match self.execute_on(node, request, deadline).await {
-            Ok(()) => Ok(()),
-            Err(Rejection::OutcomeUnknown) => Err(RequestError::OutcomeUnknown),
-            Err(_) => Err(RequestError::NoClusterLeader),
-        }
+        let may_have_run = match self.router.call(node, request, deadline).await {
+            Ok(PeerResponse::Done) => return Ok(()),
+            Ok(other) => other.into_rejection() == Rejection::OutcomeUnknown,
+            Err(error) => matches!(error, CallError::Lost | CallError::Deadline),
+        };
+        Err(if may_have_run { RequestError::OutcomeUnknown } else { RequestError::NoClusterLeader })
     }
 
     /// Makes a node start a repair of its replicas. Executing the request twice is harmless.
@@ -102,21 +103,9 @@ impl Node {
         request: PeerRequest,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        self.execute_on(node, request, deadline).await.map_err(|_| RequestError::OutcomeUnknown)
-    }
-
-    /// Sends a request whose only successful response is `Done`.
-    async fn execute_on(
-        &self,
-        node: NodeId,
-        request: PeerRequest,
-        deadline: Instant,
-    ) -> Result<(), Rejection> {
         match self.router.call(node, request, deadline).await {
             Ok(PeerResponse::Done) => Ok(()),
-            Ok(other) => Err(other.into_rejection()),
-            Err(CallError::NotSent(_)) => Err(Rejection::NotNow),
-            Err(CallError::Lost | CallError::Deadline) => Err(Rejection::OutcomeUnknown),
+            Ok(_) | Err(_) => Err(RequestError::OutcomeUnknown),
         }
     }
 }
