@@ -129,9 +129,12 @@ pub(crate) struct PooledInterpreter {
     idle: Arc<Mutex<Vec<Lua>>>,
     lua: Option<Lua>,
     memory_bytes_max: usize,
-    needs_more_memory: bool,
+    /// Whether a script was halted at a lowered memory limit. The script must run again with the
+    /// full limit.
+    pub needs_more_memory: bool,
     deadline: Option<Instant>,
-    has_timed_out: bool,
+    /// Whether a script was halted at the deadline.
+    pub has_timed_out: bool,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -141,21 +144,10 @@ impl PooledInterpreter {
         self.memory_bytes_max = bytes.min(MEMORY_BYTES_MAX);
     }
 
-    /// Whether a script was halted at a lowered memory limit. The script must run again with the
-    /// full limit.
-    pub fn needs_more_memory(&self) -> bool {
-        self.needs_more_memory
-    }
-
     /// Sets the deadline at which later scripts are halted.
     pub fn limit_time(&mut self, deadline: Instant) {
         self.deadline = Some(deadline);
         self.has_timed_out = false;
-    }
-
-    /// Whether a script was halted at the deadline.
-    pub fn has_timed_out(&self) -> bool {
-        self.has_timed_out
     }
 
     fn lua(&mut self) -> Result<&mut Lua, Reply> {

@@ -89,7 +89,17 @@ impl LocalStore {
         let tag = tag_of(anchor);
         let (reply, verdict) = oneshot::channel();
         let memory = self.transactions.admit(partition, transaction.size(), deadline).await?;
-        let waiting = QueuedTransaction::new(transaction, ticket, deadline, reply, memory);
+        let waiting = QueuedTransaction {
+            transaction,
+            ticket,
+            deadline,
+            arrival: stall::of_request(),
+            cutoff: clock::cutoff(deadline),
+            is_large: false,
+            conflicts: Vec::new(),
+            reply,
+            _memory: memory,
+        };
         if self.transactions.push(&tag, waiting) {
             tokio::spawn(self.clone().drive(partition, tag));
         }
@@ -249,7 +259,7 @@ impl LocalStore {
             let is_kept = result.as_ref().is_ok_and(RunResult::is_committed);
             let lacks_memory = is_large.get()
                 || read_bytes.get() > read_bytes_max
-                || interpreter.needs_more_memory();
+                || interpreter.needs_more_memory;
             if lacks_memory && !is_kept {
                 // The transaction was stopped and left no writes in the round. Rerun it in a large
                 // round.
@@ -258,7 +268,7 @@ impl LocalStore {
                 break;
             }
 
-            let has_timed_out = interpreter.has_timed_out() && !is_kept;
+            let has_timed_out = interpreter.has_timed_out && !is_kept;
             let result = if has_timed_out { Err(NotRun::Interrupted) } else { result };
             match result {
                 Ok(result) => {

@@ -118,8 +118,8 @@ impl LocalStore {
                 match ran {
                     // A group keeps its earlier segments, whatever has stopped the next one.
                     Ok(ran) if ran.is_committed() => Some(Ok((ran.verdict, round.into_batch()))),
-                    _ if interpreter.has_timed_out() => Some(Ok((timed_out(), Vec::new()))),
-                    _ if needs_more_memory.get() || interpreter.needs_more_memory() => None,
+                    _ if interpreter.has_timed_out => Some(Ok((timed_out(), Vec::new()))),
+                    _ if needs_more_memory.get() || interpreter.needs_more_memory => None,
                     Ok(ran) => Some(Ok((ran.verdict, round.into_batch()))),
                     Err(NotRun::Interrupted) => Some(Ok((timed_out(), Vec::new()))),
                     Err(NotRun::Unreadable | NotRun::Full) => Some(Err(Unreadable)),

@@ -19,9 +19,8 @@ use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
 
 use crate::core_handle::ReplyTo;
-use crate::runtime::clock::cutoff;
 use crate::runtime::memory::{Permit, Pool};
-use crate::runtime::stall::{self, Arrival};
+use crate::runtime::stall::Arrival;
 
 /// One partition's transactions use at most `1 / PARTITION_SHARE` of the pool.
 const PARTITION_SHARE: usize = 4;
@@ -32,7 +31,6 @@ const LARGE_ROUND_BYTES: usize = 128 << 20;
 /// Maximum concurrent rounds. Each takes a thread.
 const THREADS_MAX: usize = 16;
 
-type VerdictSender = oneshot::Sender<Result<Verdict, Rejection>>;
 type Held = Vec<(Command, ReplyTo)>;
 
 /// The queues of all tags that have a running task. Cheap to clone.
@@ -83,31 +81,11 @@ pub(super) struct QueuedTransaction {
     pub is_large: bool,
     /// The keys of each conflict: a locked key, or those of a round whose conditions have failed.
     pub conflicts: Vec<Arc<[Bytes]>>,
-    reply: VerdictSender,
-    _memory: MemoryPermits,
+    pub reply: oneshot::Sender<Result<Verdict, Rejection>>,
+    pub _memory: MemoryPermits,
 }
 
 impl QueuedTransaction {
-    pub fn new(
-        transaction: Transaction,
-        ticket: ReadTicket,
-        deadline: Instant,
-        reply: VerdictSender,
-        memory: MemoryPermits,
-    ) -> Self {
-        Self {
-            transaction,
-            ticket,
-            deadline,
-            arrival: stall::of_request(),
-            cutoff: cutoff(deadline),
-            is_large: false,
-            conflicts: Vec::new(),
-            reply,
-            _memory: memory,
-        }
-    }
-
     /// Whether the request has neither timed out nor been canceled.
     pub fn is_awaited(&self) -> bool {
         !self.reply.is_closed() && Instant::now() < self.deadline
