@@ -43,15 +43,6 @@ pub struct Quotas {
 }
 
 impl Quotas {
-    fn of_node(limits: &ClientLimits) -> Arc<Self> {
-        Arc::new(Self {
-            bodies: Pool::new(limits.request_buffer_bytes),
-            responses: Pool::new(limits.response_buffer_bytes),
-            long_polls: Pool::new(limits.long_polls_max),
-            watchers: Pool::new(limits.watchers_max),
-        })
-    }
-
     /// Creates child quotas with a part of the node's limits. They always fit at least the largest
     /// request.
     fn child(&self, limits: &ClientLimits, divisors: Divisors) -> Arc<Self> {
@@ -104,11 +95,13 @@ pub struct ClientQuotas {
 impl ClientQuotas {
     #[must_use]
     pub fn new(limits: &ClientLimits) -> Self {
-        Self {
-            limits: limits.clone(),
-            node_wide: Quotas::of_node(limits),
-            by_token: Mutex::default(),
-        }
+        let node_wide = Arc::new(Quotas {
+            bodies: Pool::new(limits.request_buffer_bytes),
+            responses: Pool::new(limits.response_buffer_bytes),
+            long_polls: Pool::new(limits.long_polls_max),
+            watchers: Pool::new(limits.watchers_max),
+        });
+        Self { limits: limits.clone(), node_wide, by_token: Mutex::default() }
     }
 
     /// Returns the quotas that all clients share.
