@@ -9,9 +9,7 @@ use crate::multi::CrossTag;
 use crate::operation::{Lookup, Operation, OperationKind};
 use crate::reply::Reply;
 use crate::table::is_valid_key;
-
-/// The maximum [size](Write::size) of the writes in an atomic part, as for an atomic batch over HTTP.
-pub(crate) const WRITE_BYTES_MAX: usize = 4 << 20;
+use crate::transaction::WRITE_BYTES_MAX;
 
 /// Keys of a command that are read or deleted in one atomic step.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -41,6 +41,8 @@ use commands::Executor;
 use workspace::Workspace;
 pub use workspace::{KEYS_MAX, ReadHint, Source, Unreadable};
 
+/// The maximum [size](Write::size) of the writes in an atomic step, as for an atomic batch over HTTP.
+pub(crate) const WRITE_BYTES_MAX: usize = 4 << 20;
 /// The limit on the mean size of a group's replies, apart from the values that it has reserved memory for.
 pub const MEAN_REPLY_BYTES_MAX: usize = 2 << 10;
 

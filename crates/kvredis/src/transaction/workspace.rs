@@ -18,8 +18,7 @@ use serde::de::DeserializeOwned;
 use super::changes::Changes;
 use super::drafts::{Draft, Drafts};
 use super::ttls::Ttls;
-use super::{Stop, writes};
-use crate::multi_key::WRITE_BYTES_MAX;
+use super::{Stop, WRITE_BYTES_MAX, writes};
 use crate::operation::{Context, Event, command_of};
 use crate::reply::Reply;
 
