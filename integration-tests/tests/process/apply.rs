@@ -113,7 +113,16 @@ async fn a_cluster_grows_and_shrinks_beside_another_operators_staged_change() ->
 
     // A platform restarts a drained node before it stops it for good.
     cluster.restart(3).await?;
-    eventually(&cluster, &apply, 0, "the spare n4 is not in the file").await?;
+    // Until the members have reconnected, `apply` would take the spare for dead, and forget it.
+    for member in 0..3 {
+        wait_for("the spare to respond", READY_DEADLINE, async || {
+            let status = cluster.status(member).await.map_err(|error| error.to_string())?;
+            let responding = status.nodes.iter().filter(|node| node.info.is_some()).count();
+            (responding == 4).then_some(()).ok_or(status.availability.now)
+        })
+        .await?;
+    }
+    expect(&cluster, &apply, 0, "the spare n4 is not in the file").await?;
     cluster.node(3).kill()?;
     expect(&cluster, &apply, 0, "forget the spare n4").await?;
     ensure!(cluster.status(0).await?.nodes.len() == 3);

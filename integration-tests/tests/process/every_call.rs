@@ -64,6 +64,14 @@ async fn a_node_survives_power_loss_at_any_sync_of_startup_and_snapshot_install(
             let version = caller.put_with_retries(key.as_bytes(), number).await?;
             ledger.record(key, number, Outcome::Written(version))?;
         }
+        for other in 0..VICTIM {
+            wait_for("a truncated log", READY_DEADLINE, async || {
+                let info = cluster.info(other).await.map_err(|error| format!("{error:#}"))?;
+                (info.log_bytes < 32_000).then_some(()).ok_or(info.log_bytes.to_string())
+            })
+            .await?;
+        }
+
         shim.arm(&node.name, &node.data_dir, Fault::Kill, after)?;
         node.start()?;
         wait_caught_up_or_dead(&cluster, VICTIM).await?;
