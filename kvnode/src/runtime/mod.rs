@@ -8,3 +8,4 @@ pub mod memory;
 pub mod response_reservation;
 pub mod stall;
 pub(crate) mod threads;
+pub(crate) mod wakes;

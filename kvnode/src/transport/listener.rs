@@ -40,7 +40,7 @@ use crate::observability::log_once::LogOnce;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::dated::DatedStream;
 use crate::runtime::memory::Purpose;
-use crate::runtime::stall;
+use crate::runtime::{stall, wakes};
 
 /// The same reason for the same address is logged again only after it has not occurred for this
 /// long.
@@ -332,8 +332,8 @@ impl Connection {
                     Channel::Messages => self.receive_messages(reader, writer, &remote).await,
                     Channel::Requests => {
                         let date = |half| Ok(DatedStream::new(half, descriptor, arrival));
-                        self.serve_requests(&mut reader.map_source(date)?, &mut writer, &remote)
-                            .await
+                        let mut reader = reader.map_source(date)?;
+                        wakes::absorb(self.serve_requests(&mut reader, &mut writer, &remote)).await
                     }
                     Channel::Relay(_) => unreachable!("it was handed to a relay above"),
                 }

@@ -22,6 +22,7 @@ use crate::observability::metrics::Closed;
 use crate::runtime::dated::DatedListener;
 use crate::runtime::memory::Pool;
 use crate::runtime::stall::Arrival;
+use crate::runtime::wakes;
 
 /// Serves connections until `stop` is true, then gives in-flight requests up to `drain_timeout` to
 /// finish.
@@ -49,7 +50,8 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
                     let activity = Arc::new(Activity::new(slot));
                     let signals = Signals { stop, closing, activity };
                     // Boxed, so that a connection that is never served stays cheap.
-                    Box::pin(connection::serve(stream, arrival, &server, signals)).await;
+                    let served = Box::pin(connection::serve(stream, arrival, &server, signals));
+                    wakes::absorb(served).await;
                 }
                 drop(permit);
             });

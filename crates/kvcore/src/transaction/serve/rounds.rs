@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures_channel::oneshot;
@@ -121,7 +121,8 @@ struct Round<'a, N> {
     /// A confirmed read leaves its slot empty.
     reads: Vec<Option<WaitingRead>>,
     unconfirmed: usize,
-    calls: FuturesUnordered<BoxFuture<'a, Response>>,
+    /// A `FuturesUnordered` would yield to the runtime in every round.
+    calls: Vec<BoxFuture<'a, Response>>,
     /// The nodes that were asked.
     has_responded: BTreeMap<NodeId, bool>,
 }
@@ -140,7 +141,7 @@ impl<'a, N: Voters> Round<'a, N> {
             deadline,
             unconfirmed: reads.len(),
             reads: reads.into_iter().map(Some).collect(),
-            calls: FuturesUnordered::new(),
+            calls: Vec::new(),
             has_responded: BTreeMap::new(),
         }
     }
@@ -170,14 +171,24 @@ impl<'a, N: Voters> Round<'a, N> {
 
     /// Waits until all reads are confirmed, or no response is outstanding. Cancel-safe.
     async fn collect(&mut self) {
-        while self.unconfirmed > 0
-            && let Some(response) = self.calls.next().await
-        {
+        while self.unconfirmed > 0 && !self.calls.is_empty() {
+            let response = poll_fn(|context| self.poll_calls(context)).await;
             let has_confirmed_all = self.count(response);
             if !has_confirmed_all {
                 self.ask(Quorum::all);
             }
         }
+    }
+
+    /// Removes a call that has ended.
+    fn poll_calls(&mut self, context: &mut Context<'_>) -> Poll<Response> {
+        for index in 0..self.calls.len() {
+            if let Poll::Ready(response) = self.calls[index].as_mut().poll(context) {
+                drop(self.calls.remove(index));
+                return Poll::Ready(response);
+            }
+        }
+        Poll::Pending
     }
 
     /// Releases the reads whose majority a response completes. Returns whether it has confirmed every
