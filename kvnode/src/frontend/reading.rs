@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use kvcore::Overload;
 use thiserror::Error;
-use tokio::time::timeout_at;
 
 use super::limits::ClientLimits;
 use crate::runtime::memory::Permit;
 use crate::runtime::stall::{self, Arrival};
+use crate::runtime::timer::timeout_at;
 
 /// Minimum average rate of a request body, after an initial allowance of `body_pause_max`.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 10;
@@ -119,7 +119,7 @@ impl ChunkTimer {
         let mut chunk = pin!(chunk);
         let mut due_at = self.due_at().min(Instant::now() + self.pause_max);
         loop {
-            if let Ok(chunk) = timeout_at(due_at.min(self.check_at).into(), &mut chunk).await {
+            if let Some(chunk) = timeout_at(due_at.min(self.check_at), &mut chunk).await {
                 return Some(chunk);
             }
             let now = Instant::now();

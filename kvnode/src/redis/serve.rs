@@ -31,6 +31,7 @@ use crate::observability::metrics::resident_bytes;
 use crate::runtime::dated::{DatedListener, DatedStream};
 use crate::runtime::listen::canonical;
 use crate::runtime::stall::Arrival;
+use crate::runtime::timer;
 use crate::service::TransactionService;
 use crate::tls::ConnectionSecurity;
 
@@ -233,9 +234,9 @@ async fn connection(
     let open = server.open.clone();
     open.increment(1);
     let stream = DatedStream::of_client(stream, arrival);
-    Connection::new(server, slot, stream, Session::new(id, address, local, entrance))
-        .run(closing)
-        .await;
+    let connection =
+        Connection::new(server, slot, stream, Session::new(id, address, local, entrance));
+    timer::share(connection.run(closing)).await;
     open.decrement(1);
 }
 

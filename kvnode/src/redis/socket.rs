@@ -4,22 +4,24 @@
 use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BytesMut};
+use futures_util::FutureExt;
 use kvapi::stream::Stream;
 use kvredis::{Protocol, Reply};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::time::{sleep_until, timeout};
+use tokio::time::timeout;
 
 use super::backlog::{Backlog, CHUNK_BYTES};
 use crate::frontend::reading::Progress;
 use crate::runtime::dated::DatedStream;
 use crate::runtime::memory::{Permit, ReadAhead};
 use crate::runtime::stall::Arrival;
+use crate::runtime::timer::{sleep_until, timeout_at};
 
 /// How long a reply may be delayed to coalesce it with later replies, so that a pipeline needs few
 /// system calls.
@@ -199,16 +201,19 @@ impl Socket {
         if self.polled_at.elapsed() >= SEND_DELAY {
             let _ = poll_fn(|context| Poll::Ready(self.poll_transfer(context))).await;
         }
-        let mut timer = pin!(sleep_until((self.polled_at + SEND_DELAY).into()));
+        // A lone command has nothing to send, and short timers make every wait for I/O more expensive.
+        let is_lone = !self.has_output() && !self.has_backlog();
+        let delay = if is_lone { CHECK_INTERVAL } else { SEND_DELAY };
+        let mut timer = sleep_until(self.polled_at + delay);
         let mut is_due = false;
         poll_fn(|context| {
             if let Poll::Ready(result) = work.as_mut().poll(context) {
                 return Poll::Ready(result);
             }
             // The backlog's pace and limit change without a wake-up.
-            while timer.as_mut().poll(context).is_ready() {
+            while timer.poll_unpin(context).is_ready() {
                 is_due = true;
-                timer.as_mut().reset((Instant::now() + CHECK_INTERVAL).into());
+                timer = sleep_until(Instant::now() + CHECK_INTERVAL);
             }
             if is_due {
                 let _ = self.poll_transfer(context);
@@ -228,7 +233,7 @@ impl Socket {
             }
             sent
         });
-        timeout(CHECK_INTERVAL, send).await.is_ok()
+        timeout_at(Instant::now() + CHECK_INTERVAL, send).await.is_some()
     }
 
     /// Sends and reads ahead until there is a backlog or the pending output has been sent, for at

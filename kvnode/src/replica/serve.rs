@@ -18,12 +18,11 @@ use placement::PartitionId;
 use serde::de::DeserializeOwned;
 use storage::{CacheLookup, ReadPoint, decode_system_row};
 use tokio::sync::oneshot;
-use tokio::time::timeout_at;
 
 use super::store::LocalStore;
 use crate::core_handle::ReplyTo;
 use crate::core_handle::recoveries::Recovery;
-use crate::runtime::clock;
+use crate::runtime::{clock, timer};
 
 /// A reader's request that the router ask a home whether a holder is uncommitted.
 #[derive(Debug)]
@@ -44,7 +43,7 @@ impl Runtime for LocalStore {
     }
 
     fn sleep_until(&self, at: Instant) -> impl Future<Output = ()> + Send {
-        tokio::time::sleep_until(at.into())
+        timer::sleep_until(at)
     }
 
     fn scaled(&self, time: Duration) -> Duration {
@@ -121,11 +120,11 @@ impl Store for LocalStore {
     ) -> Result<(), Rejection> {
         let (reply, receiver) = ReplyTo::task(None);
         self.core.read(partition, reply);
-        match timeout_at(deadline.into(), receiver).await {
-            Ok(Ok((Reply::Readable, _))) => Ok(()),
-            Ok(Ok((reply, _))) => Err(reply.into_rejection()),
-            Ok(Err(_stopped)) => Err(Rejection::ShuttingDown),
-            Err(_elapsed) => Err(Rejection::DeadlineExceeded),
+        match timer::timeout_at(deadline, receiver).await {
+            Some(Ok((Reply::Readable, _))) => Ok(()),
+            Some(Ok((reply, _))) => Err(reply.into_rejection()),
+            Some(Err(_stopped)) => Err(Rejection::ShuttingDown),
+            None => Err(Rejection::DeadlineExceeded),
         }
     }
 

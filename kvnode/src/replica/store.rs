@@ -17,7 +17,6 @@ use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Rejection, Reply}
 use placement::{NodeId, PartitionId};
 use storage::{Database, ReadPoint, StorageError, chain};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::time::timeout_at;
 
 use super::counters::ServedCounters;
 use super::events::PAGES_MAX;
@@ -35,7 +34,7 @@ use crate::observability::hot_keys::HotKeys;
 use crate::rate_limits::Limiter;
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::memory::Purpose;
-use crate::runtime::stall;
+use crate::runtime::{stall, timer};
 use crate::storage_quotas::StorageQuotas;
 use crate::transport::Responder;
 use crate::view::ViewHandle;
@@ -179,10 +178,10 @@ impl LocalStore {
         receiver: oneshot::Receiver<TimedReply>,
         deadline: Instant,
     ) -> Result<TimedReply, Rejection> {
-        match timeout_at(deadline.into(), receiver).await {
-            Ok(Ok(reply)) => Ok(reply),
+        match timer::timeout_at(deadline, receiver).await {
+            Some(Ok(reply)) => Ok(reply),
             // The core has stopped, or the deadline has passed.
-            Ok(Err(_)) | Err(_) => Err(Rejection::OutcomeUnknown),
+            Some(Err(_)) | None => Err(Rejection::OutcomeUnknown),
         }
     }
 

@@ -17,6 +17,7 @@ use tokio::task::yield_now;
 use super::Router;
 use crate::legacy;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
+use crate::runtime::timer;
 
 impl Router {
     /// Confirms the leaders of the local replicas' reads. Runs until the node stops.
@@ -34,7 +35,7 @@ impl Router {
             Some((reads, queue))
         });
 
-        rounds::run(&*self, batches).await;
+        timer::share(rounds::run(&*self, batches)).await;
     }
 
     /// Adds this node's confirmations to a read that is about to be sent. Call it for each attempt, after

@@ -8,4 +8,5 @@ pub mod memory;
 pub mod response_reservation;
 pub mod stall;
 pub(crate) mod threads;
+pub(crate) mod timer;
 pub(crate) mod wakes;

@@ -23,6 +23,7 @@ use super::hello::{AdmittedConnection, Channel};
 use super::link::Link;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::stall::{self, Arrival};
+use crate::runtime::timer;
 
 /// The most requests that are queued for one connection.
 const QUEUE_MAX: usize = 4096;
@@ -124,13 +125,13 @@ impl Calls {
             return Err(CallError::NotSent(NotSent::Overloaded));
         }
         let _abandon = AbandonOnDrop(&unsent);
-        match tokio::time::timeout_at(deadline.into(), response).await {
-            Ok(Ok(response)) => response,
+        match timer::timeout_at(deadline, response).await {
+            Some(Ok(response)) => response,
             // The task was dropped, together with its peer.
-            Ok(Err(_closed)) if unsent.abandon() => Err(CallError::NotSent(NotSent::Unreachable)),
-            Ok(Err(_closed)) => Err(CallError::Lost),
-            Err(_elapsed) if unsent.abandon() => Err(CallError::NotSent(NotSent::Expired)),
-            Err(_elapsed) => Err(CallError::Deadline),
+            Some(Err(_closed)) if unsent.abandon() => Err(CallError::NotSent(NotSent::Unreachable)),
+            Some(Err(_closed)) => Err(CallError::Lost),
+            None if unsent.abandon() => Err(CallError::NotSent(NotSent::Expired)),
+            None => Err(CallError::Deadline),
         }
     }
 }

@@ -1,9 +1,10 @@
 //! The clock, the timers and the metrics that a node lends to [`super::driver`] and [`super::serve`].
 
-use std::pin::pin;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use futures_util::future::{Either, select};
+use pin_project_lite::pin_project;
 
 use super::Setback;
 use crate::faults::Faults;
@@ -64,14 +65,41 @@ pub fn cutoff(now: Instant, deadline: Instant) -> Instant {
 }
 
 /// Runs a future. Returns `None` if it is still pending at `at`.
-pub async fn timeout_at<T>(
+pub fn timeout_at<F: Future>(
     runtime: &impl Runtime,
     at: Instant,
-    future: impl Future<Output = T>,
-) -> Option<T> {
-    match select(pin!(future), pin!(runtime.sleep_until(at))).await {
-        Either::Left((output, _)) => Some(output),
-        Either::Right(_) => None,
+    future: F,
+) -> Timeout<F, impl Future<Output = ()> + Send> {
+    Timeout::new(future, runtime.sleep_until(at))
+}
+
+pin_project! {
+    /// A future with a time limit. An `async fn` would store its future twice, at every level of nesting.
+    #[must_use = "futures do nothing unless they are awaited"]
+    pub struct Timeout<F, S> {
+        #[pin]
+        future: F,
+        #[pin]
+        sleep: S,
+    }
+}
+
+impl<F, S> Timeout<F, S> {
+    /// Runs `future` until `sleep` ends.
+    pub fn new(future: F, sleep: S) -> Self {
+        Self { future, sleep }
+    }
+}
+
+impl<F: Future, S: Future<Output = ()>> Future for Timeout<F, S> {
+    type Output = Option<F::Output>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        match this.future.poll(context) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending => this.sleep.poll(context).map(|()| None),
+        }
     }
 }
 

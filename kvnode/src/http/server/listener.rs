@@ -22,7 +22,7 @@ use crate::observability::metrics::Closed;
 use crate::runtime::dated::DatedListener;
 use crate::runtime::memory::Pool;
 use crate::runtime::stall::Arrival;
-use crate::runtime::wakes;
+use crate::runtime::{timer, wakes};
 
 /// Serves connections until `stop` is true, then gives in-flight requests up to `drain_timeout` to
 /// finish.
@@ -51,7 +51,7 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
                     let signals = Signals { stop, closing, activity };
                     // Boxed, so that a connection that is never served stays cheap.
                     let served = Box::pin(connection::serve(stream, arrival, &server, signals));
-                    wakes::absorb(served).await;
+                    wakes::absorb(timer::share(served)).await;
                 }
                 drop(permit);
             });
