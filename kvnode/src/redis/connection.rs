@@ -5,6 +5,7 @@ pub(super) mod finished;
 mod groups;
 mod input;
 mod plan;
+mod signals;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvapi::batch::BATCH_BYTES_MAX;
 use kvapi::stream::Stream;
 use kvcore::Overload;
@@ -23,6 +25,7 @@ use tokio::time::sleep;
 
 use self::input::READ_BYTES_MIN;
 use self::plan::Plan;
+use self::signals::{Signals, signals};
 use super::client::Client;
 use super::commands::Commands;
 use super::errors::{
@@ -149,14 +152,17 @@ impl Connection {
     pub async fn run(mut self, closing: watch::Receiver<bool>) {
         self.apply_caller_limits();
         let drain_timeout = self.server.frontend.limits().drain_timeout;
-        let overdue = async {
-            signaled(closing.clone()).await;
+        let mut signals = signals(Arc::clone(&self.slot), closing.clone());
+        // In a set, the future is polled only when it was woken.
+        let mut overdue = FuturesUnordered::from_iter([async move {
+            signaled(closing).await;
             sleep(drain_timeout).await;
-        };
+        }]);
+
         let end = tokio::select! {
             biased;
-            end = self.serve(&closing) => end,
-            () = overdue => End::Early(Cause::Shutdown),
+            end = self.serve(&mut signals) => end,
+            _ = overdue.next() => End::Early(Cause::Shutdown),
         };
         let timeout = self.server.frontend.limits().body_pause_max;
         match end {
@@ -172,7 +178,7 @@ impl Connection {
         }
     }
 
-    async fn serve(&mut self, closing: &watch::Receiver<bool>) -> End {
+    async fn serve(&mut self, signals: &mut Signals) -> End {
         loop {
             self.pace_pipeline().await;
             if let Some(cause) = self.cause_to_end() {
@@ -180,7 +186,7 @@ impl Connection {
             }
             let served = match self.next() {
                 Ok(Some(request)) => self.handle_request(request).await,
-                Ok(None) => self.wait(closing).await,
+                Ok(None) => self.wait(signals).await,
                 Err(error) => return End::Malformed(error),
             };
             if let Err(end) = served {

@@ -2,18 +2,19 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::BytesMut;
-use tokio::sync::watch;
+use futures_util::StreamExt;
+use futures_util::future::OptionFuture;
 use tokio::task::yield_now;
-use tokio::time::timeout;
 
+use super::signals::{Signal, Signals};
 use super::{Connection, End};
-use crate::frontend::accept::signaled;
 use crate::frontend::auth::Caller;
 use crate::frontend::reading::{ChunkTimer, Progress};
 use crate::redis::unexecuted::{Cause, SILENCE_TIMEOUT};
+use crate::runtime::timer::sleep_until;
 
 /// The initial capacity of the input buffer, which is also its capacity on an idle connection.
 pub(super) const READ_BYTES_MIN: usize = 4 << 10;
@@ -24,7 +25,7 @@ const UNCOUNTED_BYTES: usize = 64 << 10;
 
 impl Connection {
     /// Flushes pending replies, and waits for more input.
-    pub(super) async fn wait(&mut self, closing: &watch::Receiver<bool>) -> Result<(), End> {
+    pub(super) async fn wait(&mut self, signals: &mut Signals) -> Result<(), End> {
         if self.replies_since_idle > 0
             && (!self.input.is_empty() || self.parser.is_within_request())
         {
@@ -48,44 +49,37 @@ impl Connection {
         }
 
         if self.input.is_empty() && !self.parser.is_within_request() {
-            self.wait_while_idle(closing).await
+            self.wait_while_idle(signals).await
         } else {
             self.read_rest_of_request().await
         }
     }
 
     /// Waits for the first bytes of the next request.
-    async fn wait_while_idle(&mut self, closing: &watch::Receiver<bool>) -> Result<(), End> {
-        let frontend = Arc::clone(&self.server.frontend);
-        let slot = Arc::clone(&self.slot);
-        let limits = frontend.limits();
-
-        slot.mark_idle();
+    async fn wait_while_idle(&mut self, signals: &mut Signals) -> Result<(), End> {
+        self.slot.mark_idle();
         self.plan.note_idle();
         let is_unauthenticated = matches!(self.caller(), Caller::Anonymous);
         let holds_memory =
             self.read_capacity > READ_BYTES_MIN || self.session.multi.large_memory().is_some();
         let idle_timeout = match is_unauthenticated {
-            true => limits.head_timeout,
-            false if holds_memory => Progress::CHECK_INTERVAL,
-            false => Duration::MAX,
+            true => Some(self.server.frontend.limits().head_timeout),
+            false => holds_memory.then_some(Progress::CHECK_INTERVAL),
         };
+        let timer = idle_timeout.map(|timeout| sleep_until(Instant::now() + timeout));
 
         // Replace the buffer to release the memory of large requests.
         self.input = BytesMut::with_capacity(self.read_capacity);
         let read = tokio::select! {
             biased;
-            read = timeout(idle_timeout, self.socket.read(&mut self.input)) => read,
-            () = slot.close.notified() => return Err(End::Immediate),
-            () = signaled(closing.clone()) => {
-                let is_early = self.may_be_mid_pipeline() && self.socket.silent_for() < SILENCE_TIMEOUT;
-                return Err(if is_early { End::Early(Cause::Shutdown) } else { End::Immediate });
-            }
+            read = self.socket.read(&mut self.input) => Some(read),
+            Some(()) = OptionFuture::from(timer) => None,
+            Some(signal) = signals.next() => return Err(self.end_while_idle(signal)),
         };
-        slot.mark_busy();
+        self.slot.mark_busy();
 
         match read {
-            Ok(Ok(bytes @ 1..)) => {
+            Some(Ok(bytes @ 1..)) => {
                 self.replies_since_idle = 0;
                 self.replies_in_turn = 0;
                 let capacity = if bytes < self.read_capacity {
@@ -96,11 +90,19 @@ impl Connection {
                 self.read_capacity = capacity.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
                 Ok(())
             }
-            Err(_elapsed) if !is_unauthenticated => {
+            None if !is_unauthenticated => {
                 self.read_capacity = READ_BYTES_MIN;
                 Ok(())
             }
-            Ok(Ok(0) | Err(_)) | Err(_) => Err(End::Immediate),
+            Some(Ok(0) | Err(_)) | None => Err(End::Immediate),
+        }
+    }
+
+    fn end_while_idle(&self, signal: Signal) -> End {
+        let expects_more = self.may_be_mid_pipeline() && self.socket.silent_for() < SILENCE_TIMEOUT;
+        match signal {
+            Signal::Shutdown if expects_more => End::Early(Cause::Shutdown),
+            Signal::Shutdown | Signal::SlotNeeded => End::Immediate,
         }
     }
 
