@@ -10,15 +10,16 @@ use std::task::Poll;
 use placement::NodeId;
 
 use super::AttemptResult;
+use crate::list::List;
 
 /// The attempts in progress, at most one on each node.
 pub(super) struct ReadAttempts<F> {
-    running: Vec<(NodeId, Pin<Box<F>>)>,
+    running: List<(NodeId, Pin<Box<F>>)>,
 }
 
 impl<T, F: Future<Output = AttemptResult<T>>> ReadAttempts<F> {
     pub fn new() -> Self {
-        Self { running: Vec::new() }
+        Self { running: List::new() }
     }
 
     /// Starts an attempt on a node, unless one is in progress.

@@ -82,8 +82,15 @@ pub async fn read<R: Reader>(
     key: &Bytes,
     deadline: Instant,
 ) -> ReadResult<R::Error> {
+    let waiting = reader.begin_waiting(partition);
+    if let Some((_, false)) = waiting {
+        return reader.read_on_leader(partition, key, deadline).await;
+    }
+
+    // Boxed to keep the future of a lone read small.
+    let shared = Box::pin(read_shared(reader, partition, key, waiting.is_some(), deadline));
     // The sender of a shared request may have a later deadline than this caller.
-    let read = timeout_at(reader, deadline, read_shared(reader, partition, key, deadline)).await;
+    let read = timeout_at(reader, deadline, shared).await;
     read.unwrap_or_else(|| Err(R::Error::new(partition, StepError::Unavailable)))
 }
 
@@ -91,11 +98,10 @@ async fn read_shared<R: Reader>(
     reader: &R,
     partition: PartitionId,
     key: &Bytes,
+    has_replica: bool,
     deadline: Instant,
 ) -> ReadResult<R::Error> {
-    let waiting = reader.begin_waiting(partition);
-    let is_busy = waiting.as_ref().is_some_and(|(_, has_others)| *has_others);
-    if is_busy && let Some(record) = read_as_follower(reader, partition, key, deadline).await {
+    if has_replica && let Some(record) = read_as_follower(reader, partition, key, deadline).await {
         return Ok((record, reader.node()));
     }
 

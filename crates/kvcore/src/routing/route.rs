@@ -11,6 +11,7 @@ use super::{
 };
 use crate::cluster::ClusterState;
 use crate::ids::GroupId;
+use crate::list::List;
 use crate::overload::Overload;
 use crate::rejection::Rejection;
 use crate::transaction::driver::{ATTEMPT_TIMEOUT, BACKOFF_MAX, BACKOFF_MIN, LockWait};
@@ -74,7 +75,7 @@ pub async fn route<N: Network, T, F: Future<Output = AttemptResult<T>>>(
         options,
         outage_partition: group.partition().filter(|_| waits_for_leader),
         initial_leader: network.known_leader(group),
-        tried: Vec::new(),
+        tried: List::new(),
         hint: None,
         backoff: BACKOFF_MIN,
         attempt_timeout: network.scaled(ATTEMPT_TIMEOUT).max(ticket.time_allowed()),
@@ -110,7 +111,7 @@ struct Routing<'a, N: Network, A> {
     initial_leader: Option<NodeId>,
 
     /// The nodes that have been tried in this round.
-    tried: Vec<NodeId>,
+    tried: List<NodeId>,
     /// The node to try next.
     hint: Option<NodeId>,
     /// The upper bound of the next delay.

@@ -29,6 +29,8 @@ pub(crate) struct Routes {
     pub followed: Mutex<BTreeMap<GroupId, Option<NodeId>>>,
     hints: Mutex<BTreeMap<GroupId, Option<NodeId>>>,
     unresponsive_since: Mutex<BTreeMap<NodeId, Instant>>,
+    /// Each read that waits for a partition's leader holds a clone.
+    waiting: Mutex<BTreeMap<PartitionId, Arc<()>>>,
     reads: Shared<Bytes, ReadResult<Error>>,
     indexes: Shared<(PartitionId, NodeId), Option<LogIndex>>,
     /// The queue of the task that runs the rounds, while there is one.
@@ -105,12 +107,17 @@ impl Network for Task {
 }
 
 impl Reader for Task {
-    type Waiting = ();
+    type Waiting = Arc<()>;
 
     /// The few simulated clients stand for many.
-    fn begin_waiting(&self, partition: PartitionId) -> Option<((), bool)> {
+    fn begin_waiting(&self, partition: PartitionId) -> Option<(Arc<()>, bool)> {
         self.gate(partition).ok()?;
-        Some(((), self.frame(|frame| frame.rng.chance(500))))
+        let seems_busy = self.frame(|frame| frame.rng.chance(500));
+
+        let mut waiting = self.routes.waiting.lock();
+        let waiting = waiting.entry(partition).or_default();
+        let is_busy = Arc::strong_count(waiting) > 1;
+        Some((Arc::clone(waiting), is_busy || seems_busy))
     }
 
     fn remote_leader(&self, partition: PartitionId) -> Option<NodeId> {

@@ -89,9 +89,9 @@ fn a_read_does_not_share_a_call_that_was_sent_before_it_began() -> TestResult {
     script.write(put(&key, "old"))?;
     script.prevent_follower_reads();
 
-    // The second read waits for the first, and is then sent without it.
+    // A lone read shares nothing. The third read waits for the second, and is then sent without it.
     let mut earlier = Vec::new();
-    for _ in 0..2 {
+    for _ in 0..3 {
         script.inject(HOME, is_get, CallFault::DelayResponse(800 * MILLIS));
         earlier.push(script.send_to(script.coordinator, Operation::Get(key.clone())));
         script.world().run_for(150 * MILLIS)?;
@@ -99,7 +99,7 @@ fn a_read_does_not_share_a_call_that_was_sent_before_it_began() -> TestResult {
     script.write(put(&key, "new"))?;
 
     assert_eq!(script.get(&key)?, "new");
-    assert_eq!(values(&script.outcome(earlier[1])?), ["old"]);
+    assert_eq!(values(&script.outcome(earlier[2])?), ["old"]);
     script.finish_with_unused_faults()
 }
 
