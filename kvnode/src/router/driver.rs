@@ -20,7 +20,7 @@ use crate::observability::clients::trace;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::memory::Permit;
-use crate::runtime::stall;
+use crate::runtime::{stall, wakes};
 
 impl Router {
     /// Replaces `NoLeader` if the partition has served a call since, or if the call had too little time
@@ -97,7 +97,8 @@ impl Cluster for Router {
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         // A guard that is dropped while the node stops has no runtime.
         if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(self.ticket.run(trace::propagate(stall::propagate(task))));
+            let task = self.ticket.run(trace::propagate(stall::propagate(task)));
+            runtime.spawn(wakes::absorb(task));
         }
     }
 
