@@ -1,12 +1,17 @@
 //! The input queue of a shard's thread.
 //!
 //! Waking a thread costs about as much as handling a write. So the thread drains the queue in
-//! batches, is woken only once per sleep, and does not spin before it sleeps.
+//! batches, is woken only once per sleep, and does not spin before it sleeps. A write wakes it only after
+//! the other requests that are ready have been queued too.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvcore::Event;
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use tokio::runtime::Handle;
+use tokio::task::yield_now;
 
 use super::Input;
 
@@ -14,15 +19,14 @@ use super::Input;
 #[derive(Debug, Default)]
 pub struct Inbox {
     state: Mutex<State>,
-    not_empty: Condvar,
+    not_empty: Arc<Condvar>,
     not_full: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct State {
     inputs: VecDeque<Input>,
-    /// Whether the shard's thread is asleep and has not been notified yet.
-    is_asleep: bool,
+    thread: Thread,
     /// Number of producers blocked on a full queue.
     blocked: usize,
     is_closed: bool,
@@ -30,6 +34,17 @@ struct State {
     busy_since: Option<Instant>,
     /// Whether the watchdog has found the thread blocked.
     is_stalled: bool,
+}
+
+/// Whether the shard's thread needs a notification.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Thread {
+    /// It runs, or has been notified.
+    #[default]
+    Awake,
+    Asleep,
+    /// A task is about to notify it.
+    WakingSoon,
 }
 
 impl Inbox {
@@ -66,11 +81,29 @@ impl Inbox {
     }
 
     fn push(&self, mut state: MutexGuard<'_, State>, input: Input) {
+        let is_write = matches!(input, Input::Event(Event::Write { .. }));
         state.inputs.push_back(input);
-        if std::mem::take(&mut state.is_asleep) {
+        if state.thread == Thread::Awake || (is_write && state.thread == Thread::WakingSoon) {
+            return;
+        }
+
+        if is_write && let Ok(runtime) = Handle::try_current() {
+            state.thread = Thread::WakingSoon;
+            drop(state);
+            self.wake_after_ready_tasks(&runtime);
+        } else {
+            state.thread = Thread::Awake;
             drop(state);
             self.not_empty.notify_one();
         }
+    }
+
+    fn wake_after_ready_tasks(&self, runtime: &Handle) {
+        let not_empty = Arc::clone(&self.not_empty);
+        runtime.spawn(async move {
+            yield_now().await;
+            not_empty.notify_one();
+        });
     }
 
     pub fn is_empty(&self) -> bool {
@@ -108,12 +141,12 @@ impl Inbox {
         while state.inputs.is_empty()
             && let Some(remaining) = until.checked_duration_since(Instant::now())
         {
-            state.is_asleep = true;
+            state.thread = Thread::Asleep;
             self.not_empty.wait_for(&mut state, remaining);
         }
         let count = state.inputs.len().min(count_max);
         into.extend(state.inputs.drain(..count));
-        state.is_asleep = false;
+        state.thread = Thread::Awake;
         state.busy_since = Some(Instant::now());
         if state.blocked > 0 {
             self.not_full.notify_all();
@@ -134,7 +167,12 @@ impl Inbox {
 
 #[cfg(test)]
 mod tests {
+    use kvcore::Time;
+    use kvcore::partition::Command;
+    use placement::PartitionId;
+
     use super::*;
+    use crate::core_handle::ReplyTo;
 
     fn taken(inbox: &Inbox, count_max: usize) -> usize {
         let mut inputs = Vec::new();
@@ -154,6 +192,30 @@ mod tests {
             assert_eq!(taken(&inbox, 5), 2);
             assert_eq!(taken(&inbox, 5), 1);
         });
+    }
+
+    #[tokio::test]
+    async fn the_writes_of_one_poll_share_a_wake_up() {
+        let inbox = Arc::new(Inbox::default());
+        let core = Arc::clone(&inbox);
+        let turn = tokio::task::spawn_blocking(move || taken(&core, 5));
+        while inbox.lock().thread != Thread::Asleep {
+            std::thread::yield_now();
+        }
+
+        for _ in 0..3 {
+            let (reply, _) = ReplyTo::task(None);
+            let write = Event::Write {
+                partition: PartitionId::new(0),
+                command: Command::Tick,
+                reply,
+                wait_until: Time::NEVER,
+                stamp: None,
+            };
+            assert!(inbox.offer(Input::Event(write), 5).is_none());
+            assert_eq!(inbox.lock().thread, Thread::WakingSoon);
+        }
+        assert_eq!(turn.await.unwrap(), 3);
     }
 
     #[test]
