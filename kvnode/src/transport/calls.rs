@@ -13,6 +13,7 @@ use metrics::{Counter, Histogram, counter, histogram};
 use parking_lot::Mutex;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::yield_now;
 
 use super::admission::FramedConnection;
 use super::backlog::release_buffer;
@@ -31,6 +32,8 @@ const QUEUE_MAX: usize = 4096;
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The most requests that await a response on one connection.
 const PENDING_MAX: usize = 16 << 10;
+/// The most times that a frame lets other tasks go first.
+const YIELDS_MAX: usize = 4;
 /// Interval for checking whether callers still wait on a superseded connection.
 const DRAIN_POLL: Duration = Duration::from_millis(100);
 
@@ -224,10 +227,7 @@ impl CallsTask {
                 }
             }
 
-            // tokio runs a woken task right after its waker. Other tasks that are ready go first,
-            // to share the frame.
-            tokio::task::yield_now().await;
-            queued.extend(std::iter::from_fn(|| self.queue.try_recv().ok()).take(QUEUE_MAX));
+            self.gather(&mut queued).await;
             let bytes = queued.iter().map(|call: &QueuedCall| call.bytes).sum();
             self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
 
@@ -269,6 +269,22 @@ impl CallsTask {
                 release_buffer(&mut buffer);
             }
         }
+    }
+
+    /// Lets the other tasks that are ready add their requests to the frame.
+    async fn gather(&mut self, queued: &mut Vec<QueuedCall>) {
+        // tokio polls the sockets during a yield, but resumes this task ahead of their tasks. So the first
+        // yield proves nothing. A round of confirmations also yields once before its call.
+        yield_now().await;
+
+        for _ in 1..YIELDS_MAX {
+            let waiting = self.queue.len();
+            yield_now().await;
+            if self.queue.len() == waiting {
+                break;
+            }
+        }
+        queued.extend(std::iter::from_fn(|| self.queue.try_recv().ok()).take(QUEUE_MAX));
     }
 
     fn fail_queued(&mut self) {
