@@ -20,6 +20,7 @@
 //! - A group's data, applied index and configuration change in one atomic batch.
 //! - A leader proposes or serves reads only while it is in its own applied configuration.
 
+pub mod boxing;
 mod clocks;
 pub mod cluster;
 pub mod codec;

@@ -13,6 +13,7 @@ use kvadmin::view::View;
 use kvapi::admin::{NodeInfo, NodeStage};
 use kvapi::alarms::AlarmKind;
 use kvapi::scan::ScanOrder;
+use kvcore::boxing::pin_in_place;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
@@ -97,7 +98,7 @@ impl KeyService for NodeService {
         ticket: &Ticket,
     ) -> Pending<'_, Served<WriteOutcome>> {
         let router = self.node.router().with_ticket(ticket);
-        Box::pin(async move { router.write(request, options).await })
+        pin_in_place(move || async move { router.write(request, options).await })
     }
 
     fn sheds(&self, key: &[u8], timeout: Duration) -> bool {
@@ -107,7 +108,7 @@ impl KeyService for NodeService {
 
     fn read(&self, read: Read, options: RequestOptions, ticket: &Ticket) -> Pending<'_, Items> {
         let router = self.node.router().with_ticket(ticket);
-        Box::pin(async move {
+        pin_in_place(move || async move {
             let accesses = || read.keys.iter().map(|key| (&key[..], Access::Read));
             match read.charge {
                 Charge::Request => self.node.limiter().admit(accesses())?,

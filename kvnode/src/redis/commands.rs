@@ -4,6 +4,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use kvcore::boxing::pin_in_place;
 use kvredis::multi::CrossTag;
 use kvredis::transaction::Step;
 use kvredis::{Call, Database, Operation, Origin, Reply};
@@ -71,17 +72,19 @@ impl Commands<'_> {
     /// of the largest.
     pub async fn execute(&mut self, call: Call, words: Vec<Bytes>) -> Result<Reply, Reply> {
         let client = self.client;
+        let quotas = self.quotas;
         let database = self.session.database;
         let step = Step { database, words };
 
         match call {
             Call::Immediate(reply) => Ok(reply),
             Call::Key(it) if !it.writes() => {
-                Box::pin(client.read_one(it, self.quotas, self.reply_memory)).await
+                let reply_memory = &mut *self.reply_memory;
+                pin_in_place(|| client.read_one(it, quotas, reply_memory)).await
             }
-            Call::Key(it) => Box::pin(client.execute_on_key(it, step, self.quotas)).await,
+            Call::Key(it) => pin_in_place(|| client.execute_on_key(it, step, quotas)).await,
             Call::Keys(all, combine) => {
-                Box::pin(client.multi_key(all, combine, self.quotas, self.reply_memory)).await
+                Box::pin(client.multi_key(all, combine, quotas, self.reply_memory)).await
             }
             Call::MultiSet(it) => Box::pin(client.multi_set(it)).await,
             Call::CopyOrRename(_) | Call::Eval(_) => Box::pin(client.run_one(call, step)).await,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvcore::GroupId;
+use kvcore::boxing::pin_in_place;
 use kvcore::list::List;
 use kvcore::partition::{Action, Record, RecordError, Write, WriteResult};
 use kvcore::read_gate::ReadTicket;
@@ -200,8 +201,8 @@ impl Router {
                 Some(stored) => (stored, self.node.id()),
                 None if may_share => {
                     let _working = self.ticket.working();
-                    let (record, node) =
-                        Box::pin(reads::read(self, partition, &key, options.deadline)).await?;
+                    let read = || reads::read(self, partition, &key, options.deadline);
+                    let (record, node) = pin_in_place(read).await?;
                     (ReadResponse { record, staleness_ms: None }, node)
                 }
                 None => {

@@ -10,6 +10,7 @@ use std::task::Poll;
 use placement::NodeId;
 
 use super::AttemptResult;
+use crate::boxing::pin_in_place;
 use crate::list::List;
 
 /// The attempts in progress, at most one on each node.
@@ -25,7 +26,7 @@ impl<T, F: Future<Output = AttemptResult<T>>> ReadAttempts<F> {
     /// Starts an attempt on a node, unless one is in progress.
     pub fn start(&mut self, node: NodeId, attempt: impl FnOnce() -> F) {
         if self.running.iter().all(|(other, _)| *other != node) {
-            self.running.push((node, Box::pin(attempt())));
+            self.running.push((node, pin_in_place(attempt)));
         }
     }
 

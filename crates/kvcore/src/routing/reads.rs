@@ -12,6 +12,7 @@ use placement::{NodeId, PartitionId};
 
 use super::Network;
 use super::shared::{self, SharedCalls};
+use crate::boxing::pin_in_place;
 use crate::ids::LogIndex;
 use crate::transaction::StepError;
 use crate::transaction::driver::CallError;
@@ -87,8 +88,9 @@ pub async fn read<R: Reader>(
         return reader.read_on_leader(partition, key, deadline).await;
     }
 
+    let has_replica = waiting.is_some();
     // Boxed to keep the future of a lone read small.
-    let shared = Box::pin(read_shared(reader, partition, key, waiting.is_some(), deadline));
+    let shared = pin_in_place(|| read_shared(reader, partition, key, has_replica, deadline));
     // The sender of a shared request may have a later deadline than this caller.
     let read = timeout_at(reader, deadline, shared).await;
     read.unwrap_or_else(|| Err(R::Error::new(partition, StepError::Unavailable)))
@@ -106,7 +108,7 @@ async fn read_shared<R: Reader>(
     }
 
     // Boxed, because the future is large and is moved several times.
-    let routed = || Box::pin(reader.read_on_leader(partition, key, deadline));
+    let routed = || pin_in_place(|| reader.read_on_leader(partition, key, deadline));
     let response = shared::call(reader, reader.shared_reads(), key, routed()).await;
     match response.as_ref().map_err(CallError::kind) {
         // The sender of the shared request may have had an earlier deadline, so retry with this caller's.

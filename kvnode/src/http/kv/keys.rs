@@ -20,6 +20,7 @@ use kvapi::headers::{KV_CONSISTENCY, KV_IDEMPOTENT_REPLAY, KV_STALENESS_MS, KV_T
 use kvapi::schemas::VersionTags;
 use kvapi::{Consistency, KeyPath, Precondition, Problem, ProblemCode};
 use kvcore::Version;
+use kvcore::boxing::pin_in_place;
 use kvcore::partition::{
     Action, IdempotencyKey, Lifetime, SingleOutcome, Write, WriteOutcome, WriteResult,
 };
@@ -104,7 +105,7 @@ pub async fn handle(
     let response = match head.method {
         Method::GET | Method::HEAD => get(app, head, key.clone(), caller).await,
         // Boxed to keep the future of a get small.
-        Method::PUT => Box::pin(put(&mut request)).await,
+        Method::PUT => pin_in_place(|| put(&mut request)).await,
         Method::POST => Box::pin(change(&mut request)).await,
         Method::DELETE => Box::pin(delete(&mut request)).await,
         _ => unreachable!("other methods were rejected above"),

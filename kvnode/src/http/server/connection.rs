@@ -20,6 +20,7 @@ use hyper_util::server::conn::auto::Builder;
 use kvapi::multiplex::MULTIPLEX_PATH;
 use kvapi::stream::Stream;
 use kvapi::watch::WATCH_PATH;
+use kvcore::boxing::pin_in_place;
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -238,7 +239,7 @@ impl Connection {
         }
 
         let framing = framing::check(&request, activity.first_line());
-        Either::Right(Box::pin(stall::scope(arrival, async move {
+        let handler = move || async move {
             if let Err(rejection) = framing {
                 return closing_response(&connection.server.app, rejection);
             }
@@ -250,7 +251,8 @@ impl Connection {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             response
-        })))
+        };
+        Either::Right(stall::scope(arrival, pin_in_place(handler)))
     }
 
     async fn respond(&self, request: Request<Incoming>, open_request: OpenRequest) -> Response {
