@@ -93,7 +93,8 @@ impl Store for LocalStore {
     }
 
     fn gate(&self, partition: PartitionId) -> Result<Arc<ReadGate>, Rejection> {
-        Ok(self.replica(partition).ok_or_else(|| self.no_replica())?.gate)
+        let gate = self.with_replica(partition, |replica| Arc::clone(&replica.gate));
+        gate.ok_or_else(|| self.no_replica())
     }
 
     fn has_leases(&self) -> bool {

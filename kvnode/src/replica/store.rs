@@ -188,12 +188,21 @@ impl LocalStore {
     /// Returns the local replica of a partition, if it has data. Also marks the replica as being
     /// read, so that a follower applies entries without delay.
     pub(crate) fn replica(&self, partition: PartitionId) -> Option<LocalReplica> {
+        self.with_replica(partition, LocalReplica::clone)
+    }
+
+    /// Like [`LocalStore::replica`], without changing the reference counts that all requests share.
+    pub(crate) fn with_replica<T>(
+        &self,
+        partition: PartitionId,
+        access: impl FnOnce(&LocalReplica) -> T,
+    ) -> Option<T> {
         let groups = self.groups.load();
         let replica = groups.of_partition(partition)?.replica.as_ref()?;
         replica.gate.note_reader();
         // A replica that is waiting for its first snapshot has applied nothing and cannot serve
         // reads.
-        (replica.gate.applied().get() > 0).then(|| replica.clone())
+        (replica.gate.applied().get() > 0).then(|| access(replica))
     }
 
     pub(super) fn no_replica(&self) -> Rejection {

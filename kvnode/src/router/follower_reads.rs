@@ -10,7 +10,7 @@ use kvcore::routing::shared::SharedCalls;
 use placement::{NodeId, PartitionId};
 
 use super::{Consistency, RequestOptions, Router};
-use crate::core_handle::groups::WaitingForLeader;
+use crate::core_handle::groups::{LocalReplica, WaitingForLeader};
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 
@@ -18,7 +18,7 @@ impl Reader for Router {
     type Waiting = WaitingForLeader;
 
     fn begin_waiting(&self, partition: PartitionId) -> Option<(WaitingForLeader, bool)> {
-        let waiting = self.store.replica(partition)?.wait_for_leader();
+        let waiting = self.store.with_replica(partition, LocalReplica::wait_for_leader)?;
         let has_others = waiting.has_other_waiters();
         Some((waiting, has_others))
     }
@@ -32,7 +32,7 @@ impl Reader for Router {
     }
 
     fn applied(&self, partition: PartitionId) -> Option<LogIndex> {
-        Some(self.store.replica(partition)?.gate.applied())
+        self.store.with_replica(partition, |replica| replica.gate.applied())
     }
 
     async fn read_index(

@@ -3,11 +3,11 @@
 //! If a request is taken back from the queue, no byte of it was sent. Once the writer has taken a
 //! request, it counts as sent, even if the write fails.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 pub use kvcore::routing::{CallError, NotSent};
 use metrics::{Counter, Histogram, counter, histogram};
 use parking_lot::Mutex;

@@ -1,10 +1,11 @@
 //! Outgoing connections to all peers.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use foldhash::HashMap;
 use kvcore::codec::DecodeError;
 use kvcore::health::Segments;
 use kvcore::message::PeerMessage;

@@ -4,7 +4,7 @@
 //! bit 0 is set, `[content type length (2), content type]` if bit 1 is set, value (rest). The codec
 //! is custom so that a value can be served from the stored bytes without copying.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -110,40 +110,18 @@ impl Record {
 
     /// Decodes a record. The value shares the memory of `bytes`.
     pub fn decode(mut bytes: Bytes) -> Result<Self, RecordError> {
-        let mut take = |count: usize| {
-            if bytes.len() < count {
-                return Err(RecordError::Malformed);
-            }
-            Ok(bytes.split_to(count))
-        };
+        let RecordHead { version, expires_at_ms } = RecordHead::decode(&bytes)?;
+        let has_content_type = bytes[1] & FLAG_CONTENT_TYPE != 0;
+        // Unlike a split, this neither allocates nor changes a reference count.
+        bytes.advance(2 + 8 + expires_at_ms.map_or(0, |_| 8));
 
-        let format = take(1)?[0];
-        if format != FORMAT {
-            return Err(RecordError::NewerFormat(format));
+        let mut content_type = None;
+        if has_content_type {
+            let length = bytes.try_get_u16_le().map_err(|_| RecordError::Malformed)?;
+            let text = bytes.get(..usize::from(length)).and_then(|text| str::from_utf8(text).ok());
+            content_type = Some(text.ok_or(RecordError::Malformed)?.to_owned());
+            bytes.advance(usize::from(length));
         }
-
-        let flags = take(1)?[0];
-        if flags & !(FLAG_EXPIRY | FLAG_CONTENT_TYPE) != 0 {
-            return Err(RecordError::Malformed);
-        }
-
-        let u64_of = |bytes: Bytes| {
-            u64::from_le_bytes(bytes.as_ref().try_into().expect("eight bytes were taken"))
-        };
-        let version = Version(u64_of(take(8)?));
-        let expires_at_ms = match flags & FLAG_EXPIRY {
-            0 => None,
-            _ => Some(u64_of(take(8)?)),
-        };
-        let content_type = match flags & FLAG_CONTENT_TYPE {
-            0 => None,
-            _ => {
-                let length = take(2)?;
-                let text = take(usize::from(u16::from_le_bytes([length[0], length[1]])))?;
-                let text = String::from_utf8(text.to_vec()).map_err(|_| RecordError::Malformed)?;
-                Some(text)
-            }
-        };
 
         Ok(Self { version, expires_at_ms, content_type, value: bytes })
     }

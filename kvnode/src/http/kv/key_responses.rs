@@ -27,9 +27,10 @@ use crate::http::server::values::{decimal, etag};
 use crate::router::Served;
 use crate::rpc::excerpt::Excerpt;
 
-/// The most headers that a key response has. Reserved up front, so that the header map is allocated
-/// once.
-const RESPONSE_HEADERS_MAX: usize = 12;
+/// The most headers of the response to a read, and to a write. Reserved up front, so that the header map is
+/// allocated once.
+const READ_HEADERS_MAX: usize = 12;
+const WRITE_HEADERS_MAX: usize = 6;
 
 pub fn problem_response(problem: Problem, origin: &Served<()>) -> Response {
     ApiError::from(problem.with_partition(origin.partition).with_epoch(origin.epoch))
@@ -81,7 +82,7 @@ pub fn value_response(
 /// Returns a response with a record's version and expiry. A 304 needs the expiry too, because a
 /// touch changes it without changing the version.
 pub fn metadata_response(status: StatusCode, record: &Record) -> Response {
-    let mut response = empty_response(status);
+    let mut response = empty_response(status, READ_HEADERS_MAX);
 
     let headers = response.headers_mut();
     headers.insert(ETAG, etag(record.version.get()));
@@ -121,10 +122,15 @@ fn set_content_range(response: &mut Response, part: &str, length: usize) {
     response.headers_mut().insert(CONTENT_RANGE, value.expect("a range is visible ASCII"));
 }
 
-pub fn empty_response(status: StatusCode) -> Response {
+/// Returns a 204 for a write.
+pub fn no_content_response() -> Response {
+    empty_response(StatusCode::NO_CONTENT, WRITE_HEADERS_MAX)
+}
+
+fn empty_response(status: StatusCode, headers_max: usize) -> Response {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
-    response.headers_mut().reserve(RESPONSE_HEADERS_MAX);
+    response.headers_mut().reserve(headers_max);
     response
 }
 

@@ -32,8 +32,8 @@ use super::key_params::{
     WriteParams, parse_content_type, reject_encoded_values, request_options,
 };
 use super::key_responses::{
-    add_origin_headers, empty_response, metadata_response, problem_response, rejection_response,
-    split_origin, value_response,
+    add_origin_headers, metadata_response, no_content_response, problem_response,
+    rejection_response, split_origin, value_response,
 };
 use super::operations::{request_problem, unexpected_outcome};
 use super::range::wanted_by;
@@ -414,7 +414,7 @@ async fn write(
 fn applied_response(result: WriteResult) -> Response {
     match result {
         WriteResult::Put(version) | WriteResult::Touched(version) => {
-            let mut response = empty_response(StatusCode::NO_CONTENT);
+            let mut response = no_content_response();
             response.headers_mut().insert(ETAG, etag(version.get()));
             response
         }
@@ -425,7 +425,7 @@ fn applied_response(result: WriteResult) -> Response {
             headers.insert(ETAG, etag(version.get()));
             response
         }
-        _ => empty_response(StatusCode::NO_CONTENT),
+        _ => no_content_response(),
     }
 }
 

@@ -13,15 +13,22 @@ use http::HeaderValue;
 /// Digits of the largest `u64`.
 const DIGITS_MAX: usize = 20;
 
-/// The texts of the usual epochs and partitions.
-static SMALL_NUMBERS: LazyLock<Vec<String>> =
-    LazyLock::new(|| (0..4096).map(|number: u32| number.to_string()).collect());
+/// The usual epochs and partitions are below this.
+const SMALL_COUNT: u64 = 4096;
+const SMALL_DIGITS: usize = 4;
+
+/// The texts of the small numbers, each padded to [`SMALL_DIGITS`]. One string takes fewer cache lines than many.
+static SMALL_NUMBERS: LazyLock<String> = LazyLock::new(|| {
+    let texts: Vec<_> = (0..SMALL_COUNT).map(|number| format!("{number:SMALL_DIGITS$}")).collect();
+    texts.concat()
+});
 
 /// Formats a number as a decimal header value.
 #[must_use]
 pub fn decimal(number: u64) -> HeaderValue {
-    if let Some(text) = usize::try_from(number).ok().and_then(|index| SMALL_NUMBERS.get(index)) {
-        return HeaderValue::from_static(text);
+    if number < SMALL_COUNT {
+        let padded = &SMALL_NUMBERS[number as usize * SMALL_DIGITS..][..SMALL_DIGITS];
+        return HeaderValue::from_static(padded.trim_ascii_start());
     }
 
     let mut buffer = [0; DIGITS_MAX];

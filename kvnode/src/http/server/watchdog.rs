@@ -5,6 +5,7 @@
 //! [`Watchdog::interval`].
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -284,9 +285,10 @@ impl AsyncWrite for MonitoredStream {
     ) -> Poll<io::Result<usize>> {
         let bytes: usize = buffers.iter().map(|buffer| buffer.len()).sum();
         if bytes <= JOINED_BYTES_MAX {
-            let mut joined = Vec::with_capacity(bytes);
-            buffers.iter().for_each(|buffer| joined.extend_from_slice(buffer));
-            return self.poll_write(context, &joined);
+            let mut joined = [MaybeUninit::uninit(); JOINED_BYTES_MAX];
+            let mut joined = ReadBuf::uninit(&mut joined);
+            buffers.iter().for_each(|buffer| joined.put_slice(buffer));
+            return self.poll_write(context, joined.filled());
         }
         let written =
             self.write_after_flush(context, |stream, cx| stream.poll_write_vectored(cx, buffers));

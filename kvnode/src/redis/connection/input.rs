@@ -68,8 +68,7 @@ impl Connection {
         };
         let timer = idle_timeout.map(|timeout| sleep_until(Instant::now() + timeout));
 
-        // Replace the buffer to release the memory of large requests.
-        self.input = BytesMut::with_capacity(self.read_capacity);
+        self.reset_input();
         let read = tokio::select! {
             biased;
             read = self.socket.read(&mut self.input) => Some(read),
@@ -95,6 +94,16 @@ impl Connection {
                 Ok(())
             }
             Some(Ok(0) | Err(_)) | None => Err(End::Immediate),
+        }
+    }
+
+    /// Reuses the empty input buffer, or replaces it to release the memory of large requests.
+    fn reset_input(&mut self) {
+        let capacity = self.read_capacity;
+        // Only a buffer that has been reclaimed shows its whole size.
+        let is_reclaimed = self.input.capacity() < capacity && self.input.try_reclaim(capacity);
+        if !is_reclaimed || self.input.capacity() > capacity {
+            self.input = BytesMut::with_capacity(capacity);
         }
     }
 
