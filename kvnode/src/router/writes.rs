@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kvapi::Outcome;
 use kvcore::GroupId;
+use kvcore::boxing::pin_in_place;
 use kvcore::partition::WriteOutcome;
 use kvcore::routing::writes::{Encoding, WriteRequest, Writer};
 use kvcore::transaction::driver::Allowance;
@@ -54,7 +55,7 @@ impl Router {
             Encoding::Command(command) => command,
             Encoding::Transaction(transaction) => {
                 let allowance = Allowance { response, stamp, ..options.deadline.into() };
-                return Box::pin(self.execute_transaction(transaction, &allowance)).await;
+                return pin_in_place(|| self.execute_transaction(transaction, &allowance)).await;
             }
         };
 

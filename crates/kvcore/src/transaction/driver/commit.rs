@@ -19,6 +19,7 @@ use super::{
     ATTEMPT_TIMEOUT, Allowance, BACKOFF_MAX, BACKOFF_MIN, CallError, Cluster, LockWait,
     admission_deadline, cleanup,
 };
+use crate::boxing::pin_in_place;
 use crate::partition::transaction::{Priority, TransactionCommand, TransactionId, lock_hash};
 use crate::partition::{Command, Write, WriteOutcome};
 use crate::stamp::Stamp;
@@ -112,7 +113,7 @@ async fn spawn<C: Cluster>(
 ) -> Response<C> {
     let owned = Arc::clone(cluster);
     let (client, response) = oneshot::channel();
-    cluster.spawn(Box::pin(async move {
+    cluster.spawn(pin_in_place(move || async move {
         let mut run = Run {
             cluster: &owned,
             budget: ReadBudget::new(&*owned, coordinator.has_reads(), &allowance),
@@ -315,8 +316,9 @@ impl<C: Cluster> Run<'_, C> {
             match action {
                 Action::Send { step, command } => self.send(step, command),
                 Action::Release { partition, command } => {
-                    let released = cleanup::release(cluster, partition, command);
-                    self.pending.push(Box::pin(released.map(|()| Completion::Released)));
+                    self.pending.push(pin_in_place(move || {
+                        cleanup::release(cluster, partition, command).map(|()| Completion::Released)
+                    }));
                 }
                 Action::Retry { partition, setback } => self.retry(partition, setback),
                 Action::Respond(outcome) => self.respond(outcome),
@@ -347,7 +349,7 @@ impl<C: Cluster> Run<'_, C> {
         let stamped = (command, self.stamp.filter(|_| is_commit));
 
         let request_deadline = self.deadline;
-        self.pending.push(Box::pin(async move {
+        self.pending.push(pin_in_place(move || async move {
             let response =
                 send_until_admitted(cluster, step.partition, stamped, deadline, request_deadline)
                     .await;

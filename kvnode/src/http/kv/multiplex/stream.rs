@@ -21,6 +21,7 @@ use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use kvapi::multiplex::{CALLS_MAX, Frame, Kind, PART_BYTES_MAX, encode_control, encode_response};
 use kvapi::{KeyCall, KeyPath};
+use kvcore::boxing::pin_in_place;
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 use tokio::task::yield_now;
@@ -133,7 +134,8 @@ impl Context {
             {
                 let is_rejected = self.reject_early(&mut buffers, &frame, calls.len());
                 if !is_rejected {
-                    calls.push(self.execute(frame));
+                    // Boxed, because the set copies a future when it starts and when it ends.
+                    calls.push(pin_in_place(|| self.execute(frame)));
                 }
                 if buffers.shed.is_none() {
                     continue;
