@@ -364,3 +364,25 @@ async fn read_responses(
     }
     Err(FrameError::Truncated)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_that_follows_a_yield_shares_the_frame() {
+        let (calls, mut task) = calls();
+        let late = async {
+            yield_now().await;
+            calls.call(PeerRequest::Identify, Instant::now() + Duration::from_secs(60)).await
+        };
+
+        let mut queued = Vec::new();
+        tokio::select! {
+            biased;
+            () = task.gather(&mut queued) => {}
+            ended = late => panic!("nothing responds: {ended:?}"),
+        }
+        assert_eq!(queued.len(), 1);
+    }
+}
