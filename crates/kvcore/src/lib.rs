@@ -69,7 +69,7 @@ pub use event::{Effect, Event, Reply};
 pub use faults::Faults;
 pub use ids::*;
 pub use level::Level;
-pub use node::{Core, CoreConfig};
+pub use node::{Core, CoreConfig, may_wait_for_wave};
 pub use overload::Overload;
 pub use rejection::Rejection;
 pub use settings::Settings;

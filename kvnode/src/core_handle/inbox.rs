@@ -27,6 +27,8 @@ pub struct Inbox {
 struct State {
     inputs: VecDeque<Input>,
     thread: Thread,
+    /// Whether one of the inputs cannot wait for a wave.
+    has_urgent: bool,
     /// Number of producers blocked on a full queue.
     blocked: usize,
     is_closed: bool,
@@ -43,6 +45,8 @@ enum Thread {
     #[default]
     Awake,
     Asleep,
+    /// It sleeps through the writes that wait for a wave, and wakes by a timer.
+    Holding,
     /// A task is about to notify it.
     WakingSoon,
 }
@@ -82,8 +86,15 @@ impl Inbox {
 
     fn push(&self, mut state: MutexGuard<'_, State>, input: Input) {
         let is_write = matches!(input, Input::Event(Event::Write { .. }));
+        state.has_urgent |= !input.can_wait();
         state.inputs.push_back(input);
-        if state.thread == Thread::Awake || (is_write && state.thread == Thread::WakingSoon) {
+        let needs_wake = match state.thread {
+            Thread::Awake => false,
+            Thread::Asleep => true,
+            Thread::Holding => state.has_urgent,
+            Thread::WakingSoon => !is_write,
+        };
+        if !needs_wake {
             return;
         }
 
@@ -134,18 +145,33 @@ impl Inbox {
         self.lock().is_stalled
     }
 
-    /// Waits for an input until `until`, then moves up to `count_max` inputs to `into`.
-    pub fn take(&self, until: Instant, count_max: usize, into: &mut Vec<Input>) {
+    /// Waits for an input until `until`, then moves up to `count_max` inputs to `into`. Writes that can wait for a
+    /// wave do not end the wait before `holds_until`.
+    pub fn take(
+        &self,
+        holds_until: Instant,
+        until: Instant,
+        count_max: usize,
+        into: &mut Vec<Input>,
+    ) {
         let mut state = self.lock();
         state.busy_since = None;
-        while state.inputs.is_empty()
-            && let Some(remaining) = until.checked_duration_since(Instant::now())
-        {
-            state.thread = Thread::Asleep;
-            self.not_empty.wait_for(&mut state, remaining);
+        while !state.has_urgent {
+            let now = Instant::now();
+            if now < holds_until.min(until) {
+                state.thread = Thread::Holding;
+                self.not_empty.wait_until(&mut state, holds_until.min(until));
+            } else if now < until && state.inputs.is_empty() {
+                state.thread = Thread::Asleep;
+                self.not_empty.wait_until(&mut state, until);
+            } else {
+                break;
+            }
         }
+
         let count = state.inputs.len().min(count_max);
         into.extend(state.inputs.drain(..count));
+        state.has_urgent = !state.inputs.is_empty();
         state.thread = Thread::Awake;
         state.busy_since = Some(Instant::now());
         if state.blocked > 0 {
@@ -168,7 +194,7 @@ impl Inbox {
 #[cfg(test)]
 mod tests {
     use kvcore::Time;
-    use kvcore::partition::Command;
+    use kvcore::partition::{Command, Condition};
     use placement::PartitionId;
 
     use super::*;
@@ -176,7 +202,12 @@ mod tests {
 
     fn taken(inbox: &Inbox, count_max: usize) -> usize {
         let mut inputs = Vec::new();
-        inbox.take(Instant::now() + Duration::from_secs(60), count_max, &mut inputs);
+        inbox.take(
+            Instant::now(),
+            Instant::now() + Duration::from_secs(60),
+            count_max,
+            &mut inputs,
+        );
         inputs.len()
     }
 
@@ -216,6 +247,30 @@ mod tests {
             assert_eq!(inbox.lock().thread, Thread::WakingSoon);
         }
         assert_eq!(turn.await.unwrap(), 3);
+    }
+
+    #[test]
+    fn a_holding_thread_sleeps_through_small_writes_but_not_through_other_inputs() {
+        let inbox = Inbox::default();
+        std::thread::scope(|scope| {
+            let turn = scope.spawn(|| {
+                let later = Instant::now() + Duration::from_secs(60);
+                let mut inputs = Vec::new();
+                inbox.take(later, later, 5, &mut inputs);
+                inputs.len()
+            });
+            while inbox.lock().thread != Thread::Holding {
+                std::thread::yield_now();
+            }
+
+            let command = Command::Delete { key: "k".into(), condition: Condition::Always };
+            let write = Event::write(PartitionId::new(0), command, ReplyTo::task(None).0);
+            assert!(inbox.offer(Input::Event(write), 5).is_none());
+            assert_eq!(inbox.lock().thread, Thread::Holding);
+
+            inbox.put(Input::Stop, 5);
+            assert_eq!(turn.join().unwrap(), 2);
+        });
     }
 
     #[test]

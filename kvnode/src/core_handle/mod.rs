@@ -72,6 +72,11 @@ pub enum Input {
 }
 
 impl Input {
+    /// Whether this is a write that may wait for a wave.
+    fn can_wait(&self) -> bool {
+        matches!(self, Self::Event(Event::Write { command, .. }) if kvcore::may_wait_for_wave(command))
+    }
+
     /// Whether this is a query, or a request that another node can serve.
     fn can_be_withdrawn(&self) -> bool {
         match self {

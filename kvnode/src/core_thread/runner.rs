@@ -105,7 +105,13 @@ impl Runner {
         let now = clock::now();
         let wait = if self.booted.is_some() { Duration::ZERO } else { core.next_wake().since(now) };
         let inbox = self.executor.core.inbox(self.shard);
-        inbox.take(Instant::now() + wait, INPUTS_PER_TURN_MAX, inputs);
+        let instant = Instant::now();
+        inbox.take(
+            instant + core.holds_writes_until().since(now),
+            instant + wait,
+            INPUTS_PER_TURN_MAX,
+            inputs,
+        );
 
         for input in inputs.drain(..) {
             match input {

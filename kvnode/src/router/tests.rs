@@ -143,7 +143,7 @@ fn fake_core(script: Script) -> CoreHandle {
         let inputs = std::iter::repeat_with(|| {
             let mut inputs = Vec::new();
             let until = std::time::Instant::now() + Duration::from_secs(60);
-            core.inbox(0).take(until, 1, &mut inputs);
+            core.inbox(0).take(Instant::now(), until, 1, &mut inputs);
             inputs.pop()
         });
         for input in inputs.map_while(|input| input) {

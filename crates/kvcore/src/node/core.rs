@@ -20,6 +20,7 @@ use super::host::{Host, Scope};
 use super::parts::{ControlLink, Parts};
 use super::remote::{RemoteControl, RemoteShards, ends_pause};
 use super::shard::Shard;
+use super::shard::waves::Waves;
 use super::ticker::Ticker;
 use crate::clocks::{Clocks, ClusterClock};
 use crate::cluster::{ClusterState, RecentChanges};
@@ -184,12 +185,19 @@ impl<R> Core<R> {
             return self.last_turn;
         }
         let next = self.ticker.next.min(self.parts.shard.host.lock_deadline());
-        let next = next.min(self.parts.follow_up.due_at());
+        let next = next.min(self.parts.follow_up.due_at()).min(self.parts.shard.waves.deadline());
         if self.parts.hosts().any(Host::is_transferring_leadership) {
             // A leadership transfer can time out in less than a tick.
             return next.min(self.last_turn + self.settings.leader_transfer_timeout_min);
         }
         next
+    }
+
+    /// Returns until when the writes that [may wait](super::may_wait_for_wave) need no turn. The driver
+    /// can keep them until then, or until another event arrives.
+    #[must_use]
+    pub fn holds_writes_until(&self) -> Time {
+        self.parts.shard.waves.holds_until()
     }
 
     /// Returns a summary of each replica in this core.
@@ -327,6 +335,7 @@ impl<R> Core<R> {
         if self.parts.is_fenced() {
             self.parts.hosts_mut().for_each(Host::stop_serving);
             self.parts.follow_up = FollowUp::default();
+            self.parts.shard.waves = Waves::default();
             self.ticker.next = now + self.settings.tick;
         }
         Ok(())
@@ -386,6 +395,7 @@ impl<R> Core<R> {
             }
         }
         if !parts.is_fenced() {
+            parts.shard.waves.start_if_due(&mut parts.shard.host, &mut turn);
             parts.shard.host.end_lock_waits(&mut turn);
             if let Some(tick) = self.ticker.tick(now, settings) {
                 let missed = lateness.as_nanos() / settings.tick.as_nanos();
@@ -411,6 +421,7 @@ impl<R> Core<R> {
                 host.drive(&mut turn, store)?;
             }
         }
+        parts.shard.waves.end_turn(&parts.shard.host, &turn);
         self.busy_turns += u64::from(parts.after_drive(&mut turn));
 
         // 3. Write the batch, and request a sync if anything depends on its durability.

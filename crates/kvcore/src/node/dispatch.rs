@@ -3,6 +3,7 @@
 use placement::NodeId;
 
 use super::parts::{ControlLink, Parts};
+use super::shard::waves::ClientWrite;
 use crate::configuration::Member;
 use crate::event::{Effect, Event, Reply};
 use crate::group::{GroupCommand, Replica, Turn, Waiter};
@@ -29,9 +30,8 @@ impl<R> Parts<R> {
             }
             Event::Write { partition, command, reply, wait_until, stamp } => {
                 self.shard.load.note_request();
-                let command = GroupCommand::Partition(command);
-                let waiter = Waiter { stamp, ..Waiter::new(reply, wait_until, turn) };
-                self.submit(GroupId::of_partition(partition), command, waiter, turn);
+                let write = ClientWrite { partition, command, reply, wait_until, stamp };
+                self.shard.waves.add(write, &mut self.shard.host, turn);
             }
             Event::Read { partition, reply } => {
                 self.shard.load.note_request();
@@ -104,7 +104,7 @@ impl<R> Parts<R> {
             Event::RetryTransfers => {
                 self.hosts_mut().for_each(|host| host.retry_transfers(turn.now));
             }
-            Event::Resumed => self.shard.host.reject_stale_writes(turn),
+            Event::Resumed => self.shard.reject_stale_writes(turn),
             Event::DigestComputed { group, index, digest } => {
                 if let Some(replica) = self.touch(group) {
                     // Without a failed read, the data is unchecked rather than unreadable.
@@ -193,7 +193,7 @@ impl<R> Parts<R> {
             Event::Cluster { mut command, reply } => {
                 command.set_time(turn.clocks.wall_ms(turn.now));
                 let waiter = Waiter::new(reply, Time::ZERO, turn);
-                self.submit(GroupId::CLUSTER, GroupCommand::Cluster(command), waiter, turn);
+                control.host.submit(GroupId::CLUSTER, GroupCommand::Cluster(command), waiter, turn);
             }
             Event::AdoptView(state) => control.offer_view(state, turn),
             Event::RecoverGroup0 { lost_nodes, reply } => {
@@ -213,19 +213,6 @@ impl<R> Parts<R> {
             Event::StorePressure(pressure) => turn.flow.store = pressure,
             Event::Hold(hold) => control.announce(Change::Hold(hold), turn),
             _ => unreachable!("the other events are for the shard"),
-        }
-    }
-
-    fn submit(
-        &mut self,
-        group: GroupId,
-        command: GroupCommand,
-        waiter: Waiter<R>,
-        turn: &mut Turn<'_, R>,
-    ) {
-        match self.touch(group) {
-            Some(replica) => replica.submit(command, Some(waiter), turn),
-            None => turn.reply(waiter.reply, turn.no_replica()),
         }
     }
 

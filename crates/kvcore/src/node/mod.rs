@@ -27,6 +27,7 @@ mod shard;
 mod ticker;
 
 pub use self::core::{Core, CoreConfig};
+pub use self::shard::waves::may_wait as may_wait_for_wave;
 
 #[cfg(test)]
 mod tests;

@@ -15,6 +15,7 @@ mod rival_leaders;
 mod scrubs;
 mod truncation;
 mod unreadable_log;
+mod waves;
 mod work_limit;
 
 use std::sync::Arc;

@@ -189,6 +189,12 @@ impl<R> Proposals<R> {
         self.current.push_back(proposal);
     }
 
+    /// Returns the index of the last proposal, unless one from before `since` is still unresolved.
+    pub fn last_if_all_since(&self, since: Time) -> Option<LogIndex> {
+        self.current.front().filter(|oldest| oldest.at >= since)?;
+        self.current.back().map(|proposal| proposal.index)
+    }
+
     /// Records that the local log is durable up to and including `through`.
     pub fn note_synced(&mut self, through: LogIndex, now: Time) {
         let covered = self.current.iter_mut().rev().skip_while(|it| it.index > through);

@@ -31,7 +31,7 @@ use super::disk::DiskMonitor;
 use crate::cluster::{BOOTSTRAP_REVISION, ClusterState};
 use crate::event::Effect;
 use crate::faults::{Faults, Hold};
-use crate::group::{BootContext, LogFetches, MachineKind, Replica, Turn};
+use crate::group::{BootContext, GroupCommand, LogFetches, MachineKind, Replica, Turn, Waiter};
 use crate::identity::OperatorDecisions;
 use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Revision};
 use crate::level::Level;
@@ -221,6 +221,20 @@ impl<R> Host<R> {
         let replica = self.replicas.get_mut(group)?;
         self.dirty.insert(group);
         Some(replica)
+    }
+
+    /// Submits a command to a group's replica.
+    pub fn submit(
+        &mut self,
+        group: GroupId,
+        command: GroupCommand,
+        waiter: Waiter<R>,
+        turn: &mut Turn<'_, R>,
+    ) {
+        match self.touch(group) {
+            Some(replica) => replica.submit(command, Some(waiter), turn),
+            None => turn.reply(waiter.reply, turn.no_replica()),
+        }
     }
 
     /// Removes a replica from the host, without changing its state on disk.

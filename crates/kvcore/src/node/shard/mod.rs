@@ -6,16 +6,20 @@ mod expiry;
 mod load;
 mod recovery;
 mod scrub;
+pub(super) mod waves;
 
 use self::checkpoint::TimeCheckpoints;
 use self::expiry::ExpiryRound;
 use self::load::{BUSY_REQUESTS_PER_TICK, ClientLoad};
 use self::recovery::Survivors;
 use self::scrub::Scrubber;
+use self::waves::Waves;
 use super::gauges::Gauges;
 use super::host::Host;
+use crate::event::Reply;
 use crate::group::{Replica, Turn};
 use crate::message::LedPartitions;
+use crate::rejection::Rejection;
 use crate::shard_message::{Change, ControlMessage, ShardReport};
 use crate::time::Time;
 
@@ -24,6 +28,7 @@ use crate::time::Time;
 pub(super) struct Shard<R> {
     pub host: Host<R>,
     pub load: ClientLoad,
+    pub waves: Waves<R>,
     survivors: Survivors,
     scrubber: Scrubber,
     expiry: ExpiryRound,
@@ -49,7 +54,18 @@ impl<R> Shard<R> {
         let expiry = ExpiryRound::default();
         let load = ClientLoad::default();
         let checkpoints = TimeCheckpoints::default();
-        Self { host, load, survivors, scrubber, expiry, checkpoints, gauges, state: State::Running }
+        let waves = Waves::default();
+        Self {
+            host,
+            load,
+            waves,
+            survivors,
+            scrubber,
+            expiry,
+            checkpoints,
+            gauges,
+            state: State::Running,
+        }
     }
 
     pub fn handle(&mut self, message: ControlMessage, turn: &mut Turn<'_, R>) {
@@ -78,6 +94,12 @@ impl<R> Shard<R> {
 
     pub fn is_paused(&self) -> bool {
         self.state == State::Paused
+    }
+
+    /// Rejects the client writes that have waited through a stall.
+    pub fn reject_stale_writes(&mut self, turn: &mut Turn<'_, R>) {
+        turn.reply_all(self.waves.take_waiting(), &Reply::Rejected(Rejection::DeadlineExceeded));
+        self.host.reject_stale_writes(turn);
     }
 
     /// Advances scrubs and expiry.

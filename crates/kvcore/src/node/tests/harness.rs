@@ -214,6 +214,10 @@ impl Trio {
         self.nodes[number].core.busy_turns()
     }
 
+    pub fn next_wake(&self, number: usize) -> Time {
+        self.nodes[number].core.next_wake()
+    }
+
     pub fn log_memory_bytes(&self, number: usize) -> u64 {
         self.nodes[number].core.log_memory_bytes()
     }
