@@ -236,13 +236,13 @@ pub enum Effect<R> {
     /// Builds a snapshot of a partition's current state, then reports [`Event::SnapshotBuilt`].
     BuildSnapshot { group: GroupId },
     /// Releases a snapshot that is not needed anymore.
-    DropSnapshot { group: GroupId, manifest: SnapshotManifest },
+    DropSnapshot { group: GroupId, manifest: Box<SnapshotManifest> },
     /// Fetches a snapshot from its source into a separate generation, then reports
     /// [`Event::SnapshotReceived`]. Cancels any other incoming transfer of the group. Chunks that
     /// were already received for the same manifest and generation are not fetched again.
     ReceiveSnapshot {
         group: GroupId,
-        manifest: SnapshotManifest,
+        manifest: Box<SnapshotManifest>,
         /// The generation to install the snapshot into.
         generation: Generation,
         /// Whether the snapshot replaces damaged data. It may then use half of the disk reserve.
@@ -277,7 +277,7 @@ pub enum Effect<R> {
         /// The partition's current generation.
         generation: Generation,
         /// The partition's metadata at `index`.
-        state: PartitionState,
+        state: Box<PartitionState>,
         /// Whether nothing waits for the digest, so that the data may be read slowly.
         is_background: bool,
     },

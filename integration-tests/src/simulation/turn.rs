@@ -177,7 +177,7 @@ impl World {
                 self.nodes[number].disk.snapshot_files.remove(&manifest.id);
             }
             Effect::ReceiveSnapshot { group, manifest, generation, is_repair: _ } => {
-                self.start_transfer(number, group, manifest, generation);
+                self.start_transfer(number, group, *manifest, generation);
             }
             Effect::Rebuild(task) => self.start_rebuild(number, *task),
             Effect::SweepGeneration { partition, generation } => {

@@ -3,10 +3,10 @@
 //! Nothing here blocks: messages go to outboxes, replies go to their channels, and disk work goes
 //! to other threads.
 
-use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
 
+use foldhash::HashMap;
 use kvapi::alarms::AlarmKind;
 use kvcore::event::Alarm;
 use kvcore::message::{InvalidMessage, PeerMessage};
@@ -35,6 +35,9 @@ use crate::view::ViewHandle;
 
 /// The followers of one write, at the highest replication factor.
 const DIRECT_RECIPIENTS_MAX: usize = 6;
+
+/// A turn is expected to send a peer as many messages as the last one did, up to this number.
+const MESSAGES_EXPECTED_MAX: usize = 64;
 
 /// Executes effects. Each core thread has its own executor.
 pub(super) struct Executor {
@@ -82,7 +85,7 @@ impl Executor {
             admissions: self.admissions.clone(),
             transfers: self.transfers.clone(),
             database: self.database.clone(),
-            outgoing: HashMap::new(),
+            outgoing: HashMap::default(),
             rejected: self.rejected.clone(),
         }
     }
@@ -107,7 +110,8 @@ impl Executor {
 
         for (to, messages) in self.outgoing.iter_mut().filter(|(_, messages)| !messages.is_empty())
         {
-            let messages = std::mem::take(messages);
+            let next = Vec::with_capacity(messages.len().min(MESSAGES_EXPECTED_MAX));
+            let messages = std::mem::replace(messages, next);
             if has_time {
                 self.peers.send_directly(*to, messages);
             } else {
@@ -156,7 +160,7 @@ impl Executor {
             }
             Effect::ReceiveSnapshot { group, manifest, generation, is_repair } => {
                 let allowance = if is_repair { Allowance::Repair } else { Allowance::Ordinary };
-                self.snapshots.receive(group, manifest, generation, allowance);
+                self.snapshots.receive(group, *manifest, generation, allowance);
             }
             Effect::Rebuild(task) => self.snapshots.rebuild(*task),
             Effect::SweepGeneration { partition, generation } => {
@@ -182,7 +186,7 @@ impl Executor {
                     index,
                     partition,
                     generation,
-                    state,
+                    state: *state,
                     bits,
                     point,
                     priority,

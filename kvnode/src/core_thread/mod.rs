@@ -12,7 +12,6 @@ mod prefetch;
 mod replies;
 mod runner;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
@@ -134,7 +133,7 @@ impl CoreThread {
             admissions,
             transfers,
             database: database.clone(),
-            outgoing: HashMap::new(),
+            outgoing: Default::default(),
             rejected: LogOnce::default(),
         };
 

@@ -41,7 +41,7 @@ use crate::time::Time;
 
 /// How many times a group may be driven in one turn. Remaining work is left to the next turn.
 const DRIVE_ROUNDS_MAX: usize = 4;
-/// The typical number of write operations per event, used to size the batch.
+/// The typical number of write operations per event or peer message, used to size the batch.
 const OPS_PER_EVENT: usize = 2;
 /// Applied entries may be cached in up to `log_memory_bytes` divided by this.
 const LOG_CACHE_DIVISOR: u64 = 4;
@@ -352,7 +352,7 @@ impl<R> Core<R> {
         let lateness = now.since(self.ticker.next);
         parts.disk.note_late_turn(lateness.min(elapsed), now);
 
-        let mut batch = WriteBatch { ops: Vec::with_capacity(events.len() * OPS_PER_EVENT) };
+        let mut batch = WriteBatch { ops: Vec::with_capacity(expected_ops(events)) };
         let replicas: usize = parts.hosts().map(|host| host.replicas.count()).sum();
         let mut turn = Turn {
             now,
@@ -469,6 +469,14 @@ fn update_election_timeout<R>(
             timeout
         }
     }
+}
+
+/// Estimates the size of a turn's batch.
+fn expected_ops<R>(events: &[Event<R>]) -> usize {
+    let items = |event: &Event<R>| {
+        if let Event::Peer { messages, .. } = event { messages.len() } else { 1 }
+    };
+    events.iter().map(items).sum::<usize>() * OPS_PER_EVENT
 }
 
 fn write<S: Store>(batch: WriteBatch, faults: Faults, store: &mut S) -> Result<(), StoreError> {

@@ -54,7 +54,7 @@ impl OwnDigest {
             group: raft.group,
             index,
             generation,
-            state: raft.log().progress.state,
+            state: Box::new(raft.log().progress.state),
             is_background: purpose == Purpose::Scrub,
         });
 

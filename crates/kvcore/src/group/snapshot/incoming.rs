@@ -96,7 +96,7 @@ impl Download {
     fn fetch<R>(&self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         turn.effects.push(Effect::ReceiveSnapshot {
             group: raft.group,
-            manifest: self.manifest.clone(),
+            manifest: Box::new(self.manifest.clone()),
             generation: self.generation,
             is_repair: raft.is_damaged(),
         });

@@ -151,7 +151,10 @@ impl Offers {
             return;
         };
         if is_obsolete {
-            turn.effects.push(Effect::DropSnapshot { group: raft.group, manifest: built.manifest });
+            turn.effects.push(Effect::DropSnapshot {
+                group: raft.group,
+                manifest: Box::new(built.manifest),
+            });
             return;
         }
 
@@ -196,7 +199,8 @@ impl Offers {
         let before = offered.len();
         for offer in offered.extract_if(.., |offer| !keep(offer)) {
             let manifest = offer.manifest;
-            turn.effects.push(Effect::DropSnapshot { group: raft.group, manifest });
+            turn.effects
+                .push(Effect::DropSnapshot { group: raft.group, manifest: Box::new(manifest) });
         }
         if self.offered.len() != before {
             self.publish(raft);

@@ -4,6 +4,7 @@
 //! The control has a host for group 0, and each shard has a host for its partitions.
 
 mod desired;
+mod dirty;
 mod leadership;
 mod lifecycle;
 mod lock_timer;
@@ -15,13 +16,13 @@ mod table;
 mod unreadable_log;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 use std::sync::Arc;
 
 use placement::NodeId;
 use raft::eraftpb::{Entry, Message};
 
 use self::desired::DesiredReplicas;
+use self::dirty::DirtyGroups;
 use self::lock_timer::LockTimer;
 use self::log_usage::LogUsage;
 use self::peers::Peers;
@@ -84,7 +85,7 @@ pub(super) struct Host<R> {
     /// Groups with committed but unapplied entries.
     unapplied: BTreeSet<GroupId>,
     /// Groups that need to be driven. Once driven, a group is in `driven` until the turn ends.
-    dirty: BTreeSet<GroupId>,
+    dirty: DirtyGroups,
     driven: Vec<GroupId>,
     /// The last group that has used up a turn's work limit.
     driven_last: GroupId,
@@ -125,7 +126,7 @@ impl<R> Host<R> {
             transferring: BTreeSet::new(),
             lock_timer: LockTimer::default(),
             unapplied: BTreeSet::new(),
-            dirty: BTreeSet::new(),
+            dirty: DirtyGroups::default(),
             driven: Vec::new(),
             driven_last: GroupId::CLUSTER,
             ticks: 0,
@@ -401,10 +402,7 @@ impl<R> Host<R> {
     ///
     /// Any error is fatal: the node must stop.
     pub fn drive<S: Store>(&mut self, turn: &mut Turn<'_, R>, store: &S) -> Result<(), StoreError> {
-        let dirty = std::mem::take(&mut self.dirty);
-        let first = dirty.range((Bound::Excluded(self.driven_last), Bound::Unbounded));
-
-        for &group in first.chain(dirty.range(..=self.driven_last)) {
+        for group in self.dirty.take_after(self.driven_last) {
             let Some(replica) = self.replicas.get_mut(group) else { continue };
 
             let could_apply = !turn.has_reached_work_limit();
@@ -477,7 +475,7 @@ impl<R> Host<R> {
     /// Closes all read gates and drops pending work, because the node is fenced.
     pub fn stop_serving(&mut self) {
         self.replicas.iter().for_each(|replica| replica.raft.gate().close());
-        self.dirty.clear();
+        self.dirty = DirtyGroups::default();
         self.transferring.clear();
         self.lock_timer = LockTimer::default();
     }

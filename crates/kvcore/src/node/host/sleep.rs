@@ -324,7 +324,7 @@ impl<R> Host<R> {
     fn may_sleep_until(&self, replica: &Replica<R>, turn: &Turn<'_, R>) -> Option<Time> {
         let is_healthy = |node| node == self.node || self.peers.is_healthy(node, turn.now);
         let is_settled = self.is_settled(replica)
-            && !self.dirty.contains(&replica.raft.group)
+            && !self.dirty.contains(replica.raft.group)
             && replica.raft.configuration().members.iter().all(|member| is_healthy(member.node));
         is_settled.then(|| replica.may_sleep_until(turn)).flatten()
     }
@@ -424,7 +424,7 @@ impl<R> Host<R> {
         let replica = self.replicas.get_mut(group).filter(|replica| {
             replica.raft.leader_node() == Some(from.0)
                 && replica.is_idle()
-                && !self.dirty.contains(&group)
+                && !self.dirty.contains(group)
         });
         let gate =
             replica.and_then(|it| it.step_heartbeat(heartbeat, sent, turn).map(|_| it.raft.gate()));
