@@ -1,11 +1,9 @@
 //! Keeps the allocators from holding much more memory than is in use. RocksDB allocates with the C
 //! library, Rust code mostly with mimalloc.
 
-mod cache;
-
 use std::alloc::{GlobalAlloc, Layout, System};
 
-use cache::{Cached, move_block};
+use mimalloc::MiMalloc;
 
 /// From this size, mimalloc gives each block a page of its own. The C library packs such blocks, and
 /// shares their memory with RocksDB.
@@ -37,7 +35,7 @@ unsafe impl<const SYSTEM_BYTES_MAX: usize> GlobalAlloc for Allocator<SYSTEM_BYTE
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         match Self::is_for_system(layout.size()) {
             true => unsafe { System.alloc(layout) },
-            false => unsafe { Cached.alloc(layout) },
+            false => unsafe { MiMalloc.alloc(layout) },
         }
     }
 
@@ -45,7 +43,7 @@ unsafe impl<const SYSTEM_BYTES_MAX: usize> GlobalAlloc for Allocator<SYSTEM_BYTE
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         match Self::is_for_system(layout.size()) {
             true => unsafe { System.alloc_zeroed(layout) },
-            false => unsafe { Cached.alloc_zeroed(layout) },
+            false => unsafe { MiMalloc.alloc_zeroed(layout) },
         }
     }
 
@@ -53,7 +51,7 @@ unsafe impl<const SYSTEM_BYTES_MAX: usize> GlobalAlloc for Allocator<SYSTEM_BYTE
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         match Self::is_for_system(layout.size()) {
             true => unsafe { System.dealloc(block, layout) },
-            false => unsafe { Cached.dealloc(block, layout) },
+            false => unsafe { MiMalloc.dealloc(block, layout) },
         }
     }
 
@@ -61,8 +59,17 @@ unsafe impl<const SYSTEM_BYTES_MAX: usize> GlobalAlloc for Allocator<SYSTEM_BYTE
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         match (Self::is_for_system(layout.size()), Self::is_for_system(size)) {
             (true, true) => unsafe { System.realloc(block, layout, size) },
-            (false, false) => unsafe { Cached.realloc(block, layout, size) },
-            (true, false) | (false, true) => unsafe { move_block(self, block, layout, size) },
+            (false, false) => unsafe { MiMalloc.realloc(block, layout, size) },
+            // SAFETY: the caller guarantees that `size` is valid for this alignment. The blocks are
+            // distinct, and both have at least the copied size.
+            (true, false) | (false, true) => unsafe {
+                let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+                if !moved.is_null() {
+                    moved.copy_from_nonoverlapping(block, size.min(layout.size()));
+                    self.dealloc(block, layout);
+                }
+                moved
+            },
         }
     }
 }
