@@ -1,16 +1,14 @@
 //! Exponential backoff with jitter, for all retries outside the deterministic core.
 //!
 //! A [`Backoff`] only computes delays. The caller decides what is safe to retry, and for how long. A
-//! [`LoadShedder`] decides when a request should not even start.
+//! [`LoadShedder`] or a [`ConcurrencyWindow`] says when a request should not even start.
 
-mod shedding;
-mod window;
+mod limiter;
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-pub use shedding::{InFlight, LoadShedder};
-pub use window::{ConcurrencyWindow, RequestId};
+pub use limiter::{ConcurrencyWindow, InFlight, LoadShedder, RequestId};
 
 /// A sequence of delays that double up to a maximum.
 #[derive(Clone, Debug)]

@@ -114,7 +114,7 @@ impl Admission {
         let is_first = state.lanes.entry(cost.class()).or_default().queue.is_empty();
 
         let may_start = is_first && self.fits(&state, client, cost, timeout);
-        may_start.then(|| self.start(&mut state, (client, cost), timeout, timeout))
+        may_start.then(|| self.start(&mut state, client, cost, timeout))
     }
 
     /// Waits until a request with this timeout may start. Drop the future to leave the queue.
@@ -170,7 +170,7 @@ impl Admission {
             let waiter = lane.queue.take(client, latency, now).expect("the client has a waiter");
 
             let time_left = waiter.time_left(now);
-            let ticket = self.start(&mut state, (client, waiter.cost), waiter.timeout, time_left);
+            let ticket = self.start(&mut state, client, waiter.cost, time_left);
             started.push((waiter.reply, ticket));
         }
 
@@ -219,21 +219,14 @@ impl Admission {
         own.unwrap_or(0) < share / 2 && memory.used() < memory.limit() / 2 * 3
     }
 
-    fn start(
-        &self,
-        state: &mut State,
-        (client, cost): (Client, Cost),
-        timeout: Duration,
-        time_left: Duration,
-    ) -> Ticket {
+    fn start(&self, state: &mut State, client: Client, cost: Cost, time_left: Duration) -> Ticket {
         let memory = self.charge(cost.memory_bytes());
         *state.memory_by_client.entry(client).or_default() += memory.bytes();
 
         let started = Instant::now();
-        let target = state.timing.target(cost, timeout);
         let lane = state.lanes.entry(cost.class()).or_default();
         lane.admitted += 1;
-        let id = lane.window.start(cost.units(), target, started);
+        let id = lane.window.start(cost.units(), started);
 
         let request = AdmittedRequest {
             admission: self.clone(),

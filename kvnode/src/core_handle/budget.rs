@@ -2,32 +2,25 @@
 //! writes in half a second. A command beyond the limit is rejected immediately, because it would
 //! outlast its client's timeout and delay all other commands.
 //!
-//! The limit adapts to the measured throughput: by Little's law, bytes in flight divided by latency
-//! is bytes written per second.
-//!
 //! Only commands that were written count as throughput. One partition may take about half of the
 //! budget, so a partition that has lost its majority leaves the rest to the others until the core
 //! abandons its writes.
 //!
-//! Small commands cost CPU time rather than bytes, so their number is limited by a [`LoadShedder`].
+//! Small commands cost CPU time rather than bytes, so their number is limited too. Both limits come
+//! from one [`LoadShedder`].
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use kvcore::Time;
-use parking_lot::Mutex;
 use placement::PartitionId;
 use retry::{InFlight, LoadShedder};
 
 use crate::pacer::Pacer;
-use crate::runtime::clock;
 use crate::runtime::memory::{Permit, Pool};
 
 /// Target for the longest time that a command is in flight.
 const WAIT_MAX: Duration = Duration::from_millis(500);
-/// How often the limit is adjusted to the throughput.
-const ADJUST_INTERVAL: Duration = Duration::from_millis(250);
 /// Lower bound of the limit, however slow the disk is.
 const BYTES_MIN: usize = 4 << 20;
 /// The initial limit. The limit is at least this high while no write is slow.
@@ -59,28 +52,13 @@ pub struct WriteBudget {
 #[derive(Debug)]
 struct Shared {
     used: AtomicUsize,
-    /// Bytes written since the last adjustment.
-    written: AtomicUsize,
-    /// Bytes written before that, and since [`WriteBudget::take_written_bytes`].
-    written_earlier: AtomicU64,
-    /// Whether a write completed since the last adjustment took at least half of [`WAIT_MAX`].
-    was_slow: AtomicBool,
-    allowed: AtomicUsize,
-    /// Time of the next adjustment, on the core's clock.
-    adjust_at: AtomicU64,
-    adaptive: Mutex<AdaptiveLimit>,
+    /// Bytes written since [`WriteBudget::take_written_bytes`].
+    written: AtomicU64,
     shedder: LoadShedder,
     pacer: Pacer,
     pool: Pool,
-    partitions: Box<[PartitionUse]>,
-}
-
-#[derive(Debug, Default)]
-struct PartitionUse {
-    used: AtomicUsize,
-    /// Whether a command was rejected at the partition's own limit. This indicates a slow disk only
-    /// if the partition then completes another command.
-    was_full: AtomicBool,
+    /// Each partition's part of `used`.
+    partitions: Box<[AtomicUsize]>,
 }
 
 /// A share of the budget, released on drop.
@@ -99,25 +77,13 @@ impl WriteBudget {
     /// Creates an empty budget whose limit never exceeds the pool's.
     #[must_use]
     pub fn new(pool: Pool) -> Self {
-        let bytes_max = pool.limit();
-        let adaptive = AdaptiveLimit {
-            allowed: bytes_max.min(BYTES_INITIAL),
-            bytes_max,
-            updated_at: clock::now(),
-            was_full: false,
-        };
         let shared = Shared {
             used: AtomicUsize::new(0),
-            written: AtomicUsize::new(0),
-            written_earlier: AtomicU64::new(0),
-            was_slow: AtomicBool::new(false),
-            allowed: AtomicUsize::new(adaptive.allowed),
-            adjust_at: AtomicU64::new(0),
-            adaptive: Mutex::new(adaptive),
+            written: AtomicU64::new(0),
             shedder: LoadShedder::default(),
             pacer: Pacer::default(),
             pool,
-            partitions: (0..PARTITION_SLOTS).map(|_| PartitionUse::default()).collect(),
+            partitions: (0..PARTITION_SLOTS).map(|_| AtomicUsize::new(0)).collect(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -127,9 +93,9 @@ impl WriteBudget {
         &self.shared.pacer
     }
 
-    /// Returns roughly the bytes written since the last call.
+    /// Returns the bytes written since the last call.
     pub(crate) fn take_written_bytes(&self) -> u64 {
-        self.shared.written_earlier.swap(0, Ordering::Relaxed)
+        self.shared.written.swap(0, Ordering::Relaxed)
     }
 
     /// Returns whether a new command would probably be written within `timeout`.
@@ -167,35 +133,32 @@ impl WriteBudget {
         timeout: Duration,
     ) -> Option<Reservation> {
         let shared = &self.shared;
-        shared.adjust(clock::now());
-        let allowed = shared.allowed.load(Ordering::Relaxed);
+        let now = Instant::now();
+        let allowed = shared.allowed(priority, bytes, timeout, now);
         let counted = bytes.min(allowed / 2);
 
         let slot = partition.as_usize() % PARTITION_SLOTS;
-        let usage = &shared.partitions[slot];
-        let held = usage.used.load(Ordering::Relaxed);
+        let held = shared.partitions[slot].load(Ordering::Relaxed);
         if held >= partition_limit(allowed, priority) {
-            usage.was_full.store(true, Ordering::Relaxed);
+            shared.shedder.note_full();
             return None;
         }
 
         let used = shared.used.fetch_add(counted, Ordering::Relaxed);
         let fits = used.saturating_add(counted) <= capacity(allowed, priority, timeout);
         if fits || used == 0 || (held == 0 && bytes <= TINY_BYTES_MAX) {
-            usage.used.fetch_add(counted, Ordering::Relaxed);
-            let in_flight = shared.shedder.begin(Instant::now());
-            let memory = shared.pool.charge(bytes);
+            shared.partitions[slot].fetch_add(counted, Ordering::Relaxed);
             return Some(Reservation {
                 shared: Arc::clone(shared),
                 slot,
-                memory,
+                memory: shared.pool.charge(bytes),
                 counted,
-                in_flight,
+                in_flight: shared.shedder.begin(now),
             });
         }
 
         shared.used.fetch_sub(counted, Ordering::Relaxed);
-        shared.lock().was_full = true;
+        shared.shedder.note_full();
         None
     }
 }
@@ -225,88 +188,35 @@ fn capacity(allowed: usize, priority: Priority, timeout: Duration) -> usize {
 }
 
 impl Shared {
-    /// Adjusts the limit to the measured throughput, if an adjustment is due.
-    fn adjust(&self, now: Time) {
-        if now.as_nanos() < self.adjust_at.load(Ordering::Relaxed) {
-            return;
-        }
-        let mut adaptive = self.lock();
-        if now.since(adaptive.updated_at) < ADJUST_INTERVAL {
-            return;
-        }
-        let written = self.written.swap(0, Ordering::Relaxed);
-        self.written_earlier.fetch_add(written as u64, Ordering::Relaxed);
-        let is_progressing = written > 0 || self.used.load(Ordering::Relaxed) == 0;
-        if !self.was_slow.swap(false, Ordering::Relaxed) && is_progressing {
-            adaptive.restore_initial();
-        }
-        self.allowed.store(adaptive.update(written, now), Ordering::Relaxed);
-        self.adjust_at.store((now + ADJUST_INTERVAL).as_nanos(), Ordering::Relaxed);
-    }
+    /// Returns the limit on bytes, or a lower limit that admits this command too.
+    fn allowed(&self, priority: Priority, bytes: usize, timeout: Duration, now: Instant) -> usize {
+        let bytes_max = self.pool.limit();
+        let bytes_min = BYTES_MIN.min(bytes_max);
 
-    fn lock(&self) -> parking_lot::MutexGuard<'_, AdaptiveLimit> {
-        self.adaptive.lock()
+        // Most commands fit in the lowest limit, and need not take the shedder's lock.
+        let needed = self.used.load(Ordering::Relaxed).saturating_add(bytes);
+        if needed <= capacity(bytes_min, priority, timeout) / 4 {
+            return bytes_min;
+        }
+        self.shedder.units_max(WAIT_MAX, BYTES_INITIAL, now).clamp(bytes_min, bytes_max)
     }
 }
 
 impl Reservation {
     /// Records that the command was written, so it counts toward the node's throughput and latency.
     pub(super) fn complete(self) {
-        let shared = &self.shared;
-        shared.written.fetch_add(self.memory.bytes(), Ordering::Relaxed);
-        let elapsed = self.in_flight.complete(Instant::now());
-        shared.pacer.note_write(elapsed);
-        if elapsed >= WAIT_MAX / 2 {
-            shared.was_slow.store(true, Ordering::Relaxed);
-        }
-        let was_full = &shared.partitions[self.slot].was_full;
-        if was_full.load(Ordering::Relaxed) {
-            was_full.store(false, Ordering::Relaxed);
-            shared.lock().was_full = true;
-        }
+        let bytes = self.memory.bytes();
+        self.shared.written.fetch_add(bytes as u64, Ordering::Relaxed);
+
+        let latency = self.in_flight.complete(bytes, Instant::now());
+        self.shared.pacer.note_write(latency);
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.shared.used.fetch_sub(self.counted, Ordering::Relaxed);
-        self.shared.partitions[self.slot].used.fetch_sub(self.counted, Ordering::Relaxed);
-    }
-}
-
-/// The limit on bytes in flight, derived from recent throughput.
-#[derive(Debug)]
-struct AdaptiveLimit {
-    allowed: usize,
-    bytes_max: usize,
-    updated_at: Time,
-    /// Whether a command was rejected since the last update. Only then was the disk saturated, so
-    /// that throughput shows its capacity.
-    was_full: bool,
-}
-
-impl AdaptiveLimit {
-    /// Restores at least the initial limit. Called when no write was slow: any rejection was then
-    /// caused by a burst or by a partition without a majority, not by the disk.
-    fn restore_initial(&mut self) {
-        self.allowed = self.allowed.max(BYTES_INITIAL);
-        self.was_full = false;
-    }
-
-    /// Updates and returns the limit, given the bytes written since the last update.
-    fn update(&mut self, written: usize, now: Time) -> usize {
-        let millis = now.since(self.updated_at).as_millis().max(1);
-        let within_wait = written as u128 * WAIT_MAX.as_millis() / millis;
-        let within_wait = usize::try_from(within_wait).unwrap_or(usize::MAX);
-        let next = match self.was_full {
-            // Move only halfway, because a single sample may include a disk stall.
-            true => self.allowed / 2 + within_wait.min(self.allowed.saturating_mul(3)) / 2,
-            false => self.allowed.max(within_wait),
-        };
-        self.allowed = next.clamp(BYTES_MIN.min(self.bytes_max), self.bytes_max);
-        self.updated_at = now;
-        self.was_full = false;
-        self.allowed
+        self.shared.partitions[self.slot].fetch_sub(self.counted, Ordering::Relaxed);
     }
 }
 
@@ -318,43 +228,22 @@ mod tests {
     const ONE: PartitionId = PartitionId::new(1);
     const OTHER: PartitionId = PartitionId::new(2);
 
-    /// Returns the limit after sustained overload of a disk with this throughput.
-    fn steady_state_limit(bytes_per_second: usize) -> usize {
-        let mut now = Time::from_nanos(1);
-        let mut adaptive = AdaptiveLimit {
-            allowed: 16 * MIB,
-            bytes_max: 256 * MIB,
-            updated_at: now,
-            was_full: false,
-        };
-        for _ in 0..40 {
-            now = now + ADJUST_INTERVAL;
-            adaptive.was_full = true;
-            adaptive.update(bytes_per_second / 4, now);
-        }
-        adaptive.allowed
+    /// Returns the limit after a full budget has written this many bytes in a second.
+    fn limit_after_overload(bytes: usize) -> usize {
+        let shared = WriteBudget::new(Pool::new(256 * MIB)).shared;
+        let began = Instant::now();
+        let second = Duration::from_secs(1);
+
+        shared.shedder.note_full();
+        shared.shedder.begin(began).complete(bytes, began + second);
+        shared.allowed(Priority::Bulk, BYTES_MIN, second, began + 2 * second)
     }
 
     #[test]
-    fn the_limit_converges_to_half_a_second_of_throughput() {
-        for mib in [16, 40, 200] {
-            let allowed = steady_state_limit(mib * MIB);
-            assert!(allowed.abs_diff(mib * MIB / 2) <= MIB, "{mib} MiB/s: {} MiB", allowed / MIB);
+    fn the_limit_is_half_a_second_of_throughput_within_its_bounds() {
+        for (written, limit) in [(0, 4), (16, 8), (200, 100), (1000, 256)] {
+            assert_eq!(limit_after_overload(written * MIB), limit * MIB, "{written} MiB/s");
         }
-        assert_eq!(steady_state_limit(0), BYTES_MIN);
-        assert_eq!(steady_state_limit(1000 * MIB), 256 * MIB);
-    }
-
-    #[test]
-    fn an_idle_time_does_not_make_the_disk_look_slow() {
-        let now = Time::from_nanos(1);
-        let mut adaptive = AdaptiveLimit {
-            allowed: 100 * MIB,
-            bytes_max: 256 * MIB,
-            updated_at: now,
-            was_full: false,
-        };
-        assert_eq!(adaptive.update(10, now + ADJUST_INTERVAL), 100 * MIB);
     }
 
     #[test]
@@ -401,7 +290,6 @@ mod tests {
         let long = Duration::from_secs(5);
         let stuck: Vec<_> = (0..100).filter_map(|_| budget.reserve(ONE, MIB, long)).collect();
         assert_eq!(stuck.len(), 8);
-        assert!(!budget.shared.lock().was_full, "the disk would count as slow");
         assert!(budget.reserve(OTHER, MIB, long).is_some());
         drop(stuck);
         assert_eq!(budget.shared.written.load(Ordering::Relaxed), 0, "nothing was written");
@@ -421,14 +309,14 @@ mod tests {
     fn the_budget_recovers_once_stuck_writes_are_abandoned() {
         let budget = WriteBudget::new(Pool::new(64 * MIB));
         let long = Duration::from_secs(5);
-        let shared = &budget.shared;
-        let dead = (10..30).map(PartitionId::new);
-        let stuck: Vec<_> = dead.filter_map(|it| budget.reserve(it, MIB, long)).collect();
-        let later = clock::now() + ADJUST_INTERVAL;
-        shared.adjust(later);
-        assert!(shared.allowed.load(Ordering::Relaxed) < BYTES_INITIAL);
+        let fill = || {
+            let partitions = (10..30).map(PartitionId::new);
+            partitions.filter_map(|it| budget.reserve(it, MIB, long)).collect::<Vec<_>>()
+        };
+
+        let stuck = fill();
+        assert_eq!(stuck.len(), 12);
         drop(stuck);
-        shared.adjust(later + ADJUST_INTERVAL);
-        assert_eq!(shared.allowed.load(Ordering::Relaxed), BYTES_INITIAL);
+        assert_eq!(fill().len(), 12);
     }
 }

@@ -330,7 +330,7 @@ impl Connection {
             Kind::Response => {
                 let response = frame.into_response().map_err(io::Error::other)?;
                 if !is_rejection(response.status()) {
-                    in_flight.complete(now.into_std());
+                    in_flight.complete(1, now.into_std());
                 }
                 Delivery::Done(Exchange::Responded(response))
             }

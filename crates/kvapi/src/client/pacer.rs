@@ -86,7 +86,7 @@ impl Pacer {
 
         // An older call probably waits for a sick partition, which the next call may not need.
         window.expire(2 * target, now);
-        window.is_open(target, 2 * BATCH_OPS_MAX, now).then(|| window.start(units, target, now))
+        window.is_open(target, 2 * BATCH_OPS_MAX, now).then(|| window.start(units, now))
     }
 }
 

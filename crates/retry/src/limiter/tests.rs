@@ -1,5 +1,6 @@
 use std::collections::VecDeque;
 
+use super::interval::LENGTH_MIN;
 use super::*;
 
 const TIMEOUT_MS: u64 = 250;
@@ -10,7 +11,7 @@ const SECOND: Duration = Duration::from_secs(1);
 fn offer(per_milli: usize, base_ms: u64, stuck: usize) -> [usize; 3] {
     let start = Instant::now();
     let ms = Duration::from_millis;
-    let mut shedder = Estimator::default();
+    let mut limiter = Limiter::default();
     let mut queue = VecDeque::new();
     let mut counts = [0; 3];
     for now in 0..10_000 {
@@ -20,11 +21,11 @@ fn offer(per_milli: usize, base_ms: u64, stuck: usize) -> [usize; 3] {
         counts = if now == 5000 { [0; 3] } else { counts };
         for _ in 0..10 {
             let Some(sent) = queue.pop_front_if(|it| *it + base_ms <= now) else { break };
-            shedder.record(ms(now - sent), stuck + queue.len(), start + ms(now));
+            limiter.record(1, ms(now - sent), stuck + queue.len(), start + ms(now));
             counts[usize::from(now - sent > TIMEOUT_MS)] += 1;
         }
         for _ in 0..per_milli {
-            match shedder.admits(stuck + queue.len(), ms(TIMEOUT_MS), start + ms(now)) {
+            match limiter.admits(stuck + queue.len(), ms(TIMEOUT_MS), start + ms(now)) {
                 true => queue.push_back(now),
                 false => counts[2] += 1,
             }
@@ -62,7 +63,7 @@ fn offer_with_shared_syncs(
     sync_time: impl Fn(u32, Duration) -> Duration,
 ) -> [Writes; 2] {
     let start = Instant::now();
-    let mut shedder = Estimator::default();
+    let mut limiter = Limiter::default();
     let mut waiting = VecDeque::new();
     let mut syncing: VecDeque<Instant> = VecDeque::new();
     let mut synced_at = start;
@@ -80,15 +81,15 @@ fn offer_with_shared_syncs(
                     true => writes.late += 1,
                     false => writes.in_time += 1,
                 }
-                shedder.record(now - began, syncing.len() + waiting.len(), now);
+                limiter.record(1, now - began, syncing.len() + waiting.len(), now);
             }
             syncing = std::mem::take(&mut waiting);
             synced_at = now + sync_time(syncing.len() as u32, due);
         }
 
         let in_flight = syncing.len() + waiting.len();
-        match shedder.admits(in_flight, timeout, now)
-            && shedder.admits_large(in_flight, timeout, now)
+        match limiter.admits(in_flight, timeout, now)
+            && limiter.admits_large(in_flight, timeout, now)
         {
             true => waiting.push_back(now),
             false => writes.rejected += 1,
@@ -135,7 +136,7 @@ fn run_impatient_clients(clients: usize, capacity: u32, timeout: Duration) -> Wr
     }
 
     let start = Instant::now();
-    let mut shedders = <[Estimator; 3]>::default();
+    let mut limiters = <[Limiter; 3]>::default();
     let mut in_flight = [0; 3];
     let mut leaders = (0..3).cycle();
     let mut sends_at = vec![start; clients];
@@ -150,7 +151,7 @@ fn run_impatient_clients(clients: usize, capacity: u32, timeout: Duration) -> Wr
 
         if now >= synced_at {
             for Write { client, leader, began } in syncing {
-                shedders[leader].record(now - began, in_flight[leader], now);
+                limiters[leader].record(1, now - began, in_flight[leader], now);
                 in_flight[leader] -= 1;
                 if now - began > timeout {
                     writes.late += 1;
@@ -165,9 +166,9 @@ fn run_impatient_clients(clients: usize, capacity: u32, timeout: Duration) -> Wr
 
         for (client, at) in sends_at.iter_mut().enumerate().filter(|(_, at)| **at <= now) {
             let leader = leaders.next().unwrap();
-            let shedder = &mut shedders[leader];
-            if shedder.admits(in_flight[leader], timeout, now)
-                && shedder.admits_large(in_flight[leader], timeout, now)
+            let limiter = &mut limiters[leader];
+            if limiter.admits(in_flight[leader], timeout, now)
+                && limiter.admits_large(in_flight[leader], timeout, now)
             {
                 in_flight[leader] += 1;
                 waiting.push(Write { client, leader, began: now });
@@ -223,51 +224,51 @@ fn one_stall_does_not_lower_the_minimum() {
 fn idle_time_does_not_lower_the_estimated_capacity() {
     let start = Instant::now();
     let latency = Duration::from_secs(1);
-    let mut shedder = Estimator::default();
-    shedder.record(Duration::from_millis(1), 0, start);
+    let mut limiter = Limiter::default();
+    limiter.record(1, Duration::from_millis(1), 0, start);
 
     let completed = start + 10 * latency;
     for in_flight in (0..1000).rev() {
-        shedder.record(latency, in_flight, completed);
+        limiter.record(1, latency, in_flight, completed);
     }
 
-    let now = completed + WINDOW_MIN;
-    assert!(shedder.admits(1500, 5 * latency, now));
-    assert!(!shedder.admits(2500, 5 * latency, now));
+    let now = completed + LENGTH_MIN;
+    assert!(limiter.admits(1500, 5 * latency, now));
+    assert!(!limiter.admits(2500, 5 * latency, now));
 }
 
 #[test]
 fn a_few_fast_requests_do_not_make_the_others_look_queued() {
-    let (mut shedder, start, ms) = (Estimator::default(), Instant::now(), Duration::from_millis);
+    let (mut limiter, start, ms) = (Limiter::default(), Instant::now(), Duration::from_millis);
     for now in 121..5000 {
         let in_flight = if now < 1000 { 50 } else { 120 };
-        shedder.record(ms(if now % 10 == 0 { 0 } else { 120 }), in_flight, start + ms(now));
-        assert!(shedder.admits(in_flight, ms(TIMEOUT_MS), start + ms(now)), "{now}");
+        limiter.record(1, ms(if now % 10 == 0 { 0 } else { 120 }), in_flight, start + ms(now));
+        assert!(limiter.admits(in_flight, ms(TIMEOUT_MS), start + ms(now)), "{now}");
     }
 }
 
 #[test]
 fn the_latency_of_an_initial_burst_is_not_taken_for_distance() {
-    let (mut shedder, start, timeout) =
-        (Estimator::default(), Instant::now(), Duration::from_millis(TIMEOUT_MS));
+    let (mut limiter, start, timeout) =
+        (Limiter::default(), Instant::now(), Duration::from_millis(TIMEOUT_MS));
     for round in 1..=2 {
         (0..1000)
             .rev()
-            .for_each(|in_flight| shedder.record(timeout, in_flight, start + timeout * round));
+            .for_each(|in_flight| limiter.record(1, timeout, in_flight, start + timeout * round));
     }
-    assert!(!shedder.admits(500, timeout, start + timeout * 2 + WINDOW_MIN));
+    assert!(!limiter.admits(500, timeout, start + timeout * 2 + LENGTH_MIN));
 }
 
 #[test]
 fn rejecting_a_short_timeout_does_not_make_stuck_requests_a_queue() {
-    let (mut shedder, start, ms) = (Estimator::default(), Instant::now(), Duration::from_millis);
+    let (mut limiter, start, ms) = (Limiter::default(), Instant::now(), Duration::from_millis);
     for now in 0..1000 {
-        shedder.record(ms(20), 5000, start + ms(now));
+        limiter.record(1, ms(20), 5000, start + ms(now));
         assert!(
-            !shedder.admits(5000, ms(10), start + ms(now))
-                || now < 2 * WINDOW_MIN.as_millis() as u64
+            !limiter.admits(5000, ms(10), start + ms(now))
+                || now < 2 * LENGTH_MIN.as_millis() as u64
         );
-        assert!(shedder.admits(5000, ms(5000), start + ms(now)), "{now}");
+        assert!(limiter.admits(5000, ms(5000), start + ms(now)), "{now}");
     }
 }
 
@@ -277,20 +278,73 @@ fn distance_and_stuck_requests_are_no_overload() {
     assert_eq!(offer(9, 60, 5000), [90, 0, 0]);
 }
 
+/// Returns a limiter after `rounds` rounds in which `requests` requests of 1,000 units have completed
+/// together, and the time just after the last round.
+fn after_rounds(rounds: u32, requests: usize, latency: Duration) -> (Limiter, Instant) {
+    let start = Instant::now();
+    let mut limiter = Limiter::default();
+    for round in 1..=rounds {
+        for in_flight in (0..requests).rev() {
+            limiter.record(1000, latency, in_flight, start + round * latency);
+        }
+    }
+    (limiter, start + rounds * latency + LENGTH_MIN)
+}
+
 #[test]
 fn a_slow_server_limits_only_the_timeouts_that_it_misses() {
-    let now = Instant::now();
-    let mut server = SlowServer::default();
-    for _ in 0..2 {
-        server.record(Measurement {
-            mean: 2 * SECOND,
-            tail: 3 * SECOND,
-            per_second: 10.0,
-            expires_at: now + SECOND,
-        });
-    }
+    let (mut limiter, now) = after_rounds(2, 20, 2 * SECOND);
 
-    assert!(!server.admits(50, SECOND, now));
-    assert!(server.admits(50, 5 * SECOND, now));
-    assert!(server.admits(50, SECOND, now + SECOND), "the measurement has expired");
+    assert!(!limiter.admits_large(50, SECOND, now));
+    assert!(limiter.admits_large(50, 5 * SECOND, now));
+    assert!(limiter.admits_large(50, SECOND, now + 20 * SECOND), "the measurement has expired");
+}
+
+#[test]
+fn waiting_for_a_batch_is_no_overload() {
+    let (mut limiter, now) = after_rounds(100, 1000, BATCHING_TIME * 4 / 5);
+
+    for timeout in [2 * BATCHING_TIME, SECOND] {
+        assert!(limiter.admits(1000, timeout, now), "{timeout:?}");
+    }
+    assert!(!limiter.admits(2000, 2 * BATCHING_TIME, now));
+}
+
+#[test]
+fn the_limit_on_units_falls_only_while_requests_are_slow_and_rejected() {
+    const INITIAL: usize = 1_000_000;
+    let units_max = |latency, was_full| {
+        let (mut limiter, now) = after_rounds(1, 10, latency);
+        limiter.rejections.was_full = was_full;
+        limiter.units_max(SECOND / 2, INITIAL, now)
+    };
+
+    assert_eq!(units_max(SECOND, true), 5000);
+    assert_eq!(units_max(SECOND, false), INITIAL);
+    assert_eq!(units_max(SECOND / 10, true), INITIAL);
+}
+
+#[test]
+fn the_limit_on_units_grows_with_the_throughput_until_its_measurement_expires() {
+    let (mut limiter, now) = after_rounds(2, 10, SECOND / 8);
+
+    assert_eq!(limiter.units_max(SECOND / 2, 1, now), 40_000);
+    assert_eq!(limiter.units_max(SECOND / 2, 1, now + 2 * SECOND), 1);
+}
+
+#[test]
+fn a_few_fast_requests_do_not_open_a_window_for_a_burst() {
+    let has_space = |period: Duration| {
+        let start = Instant::now();
+        let mut limiter = Limiter::default();
+        for number in 1..=200 {
+            limiter.record(1, SECOND / 1000, 0, start + number * period);
+        }
+
+        let work = Work { requests: 50, units: 50 };
+        limiter.has_space(work, SECOND / 10, 0, start + 200 * period)
+    };
+
+    assert!(has_space(SECOND / 1000));
+    assert!(!has_space(SECOND / 100));
 }
