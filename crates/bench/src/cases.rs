@@ -10,6 +10,7 @@ mod background;
 mod backup;
 mod backup_catalog;
 mod backup_follow;
+mod baseline;
 pub mod breadth;
 mod bulk;
 mod cpu;
@@ -35,7 +36,7 @@ mod zipfian;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use crate::cluster::System;
 use crate::results::{Case, Figure, FigureTarget, Spread};
@@ -56,6 +57,8 @@ pub struct Options {
     pub transaction_rate: u32,
     /// The page into which the case `systems` writes its table.
     pub table: Option<PathBuf>,
+    /// The rows to measure in the cases `baseline` and `overload`. Empty for all rows.
+    pub rows: Vec<String>,
     pub breadth: breadth::Options,
 }
 
@@ -148,7 +151,7 @@ impl Sizes {
 /// Runs one case.
 pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
     let started = Instant::now();
-    let mut run = Run { session, case, sizes: options.sizes };
+    let mut run = Run { session, case, row: None, sizes: options.sizes };
     let result = match case {
         Case::SlowReads => slow_reads::run(&mut run),
         Case::Gets => gets::run(&mut run),
@@ -160,7 +163,7 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::Join => join::run(&mut run, options.baseline.as_deref()),
         Case::Background => background::run(&mut run),
         Case::ManyPartitions => partitions::run(&mut run),
-        Case::Baseline => cpu::baseline(&mut run, options.baseline.as_deref()),
+        Case::Baseline => baseline::run(&mut run, options.baseline.as_deref(), &options.rows),
         Case::Backup => backup::cost(&mut run, options.baseline.as_deref()),
         Case::BackupCatalog => backup_catalog::run(&mut run),
         Case::Follow => backup_follow::beside_puts(&mut run),
@@ -189,7 +192,7 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::Wide => zipfian::wide::run(&mut run),
         Case::SickNode => resilience::sick::against_stopped(&mut run),
         Case::NoFalseAlarm => resilience::sick::no_false_alarm(&mut run),
-        Case::Overload => resilience::overload::run(&mut run),
+        Case::Overload => resilience::overload::run(&mut run, &options.rows),
         Case::Cleanup => resilience::cleanup::run(&mut run, ""),
         Case::CleanupOneTag => resilience::cleanup::run(&mut run, "{hot}"),
         Case::Rebalance => resilience::rebalance::run(&mut run),
@@ -211,6 +214,22 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
     result
 }
 
+/// Returns the values of `--row`.
+pub fn row_names() -> impl Iterator<Item = &'static str> {
+    baseline::row_names().chain(resilience::overload::row_names())
+}
+
+/// Returns the rows of a case that `--row` names, or all rows without that option.
+fn chosen_rows<T>(
+    rows: impl IntoIterator<Item = (&'static str, T)>,
+    names: &[String],
+) -> Result<Vec<(&'static str, T)>> {
+    let mut rows: Vec<_> = rows.into_iter().collect();
+    rows.retain(|(row, _)| names.is_empty() || names.iter().any(|name| name == row));
+    ensure!(!rows.is_empty(), "--row names no row of this case");
+    Ok(rows)
+}
+
 /// Returns the median of the rounds, and a string with the median and the range.
 fn median(rounds: impl IntoIterator<Item = f64>, digits: usize, unit: &str) -> (f64, String) {
     let Spread { median, low, high } = Spread::of(rounds).expect("there is at least one round");
@@ -221,25 +240,33 @@ fn median(rounds: impl IntoIterator<Item = f64>, digits: usize, unit: &str) -> (
 struct Run<'a> {
     session: &'a mut Session,
     case: Case,
+    /// The current row, whose name precedes the names of the figures.
+    row: Option<&'static str>,
     sizes: Sizes,
 }
 
 impl Run<'_> {
     /// Records a figure that has no target.
     fn record(&mut self, name: &str, value: String) {
-        println!("  {name}: {value}");
         self.push_figure(name, value, None);
     }
 
     /// Records a figure with its target.
     fn record_with_target(&mut self, name: &str, value: String, target: &str, is_met: bool) {
         let target = FigureTarget { text: target.to_owned(), is_met };
-        println!("  {name}: {value} [bar: {}] {}", target.text, target.verdict());
         self.push_figure(name, value, Some(target));
     }
 
     fn push_figure(&mut self, name: &str, value: String, target: Option<FigureTarget>) {
-        let figure = Figure { case: self.case, name: name.to_owned(), value, bar: target };
+        let name = self.row.map_or_else(|| name.to_owned(), |row| format!("{row}, {name}"));
+        match &target {
+            Some(target) => {
+                println!("  {name}: {value} [bar: {}] {}", target.text, target.verdict());
+            }
+            None => println!("  {name}: {value}"),
+        }
+
+        let figure = Figure { case: self.case, name, value, bar: target };
         self.session.results.figures.push(figure);
     }
 

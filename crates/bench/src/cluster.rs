@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-use kvapi::{ClientOptions, Consistency, Endpoint};
+use kvapi::{ClientCredentials, ClientOptions, Consistency, Endpoint, Security};
 use loadgen::{Report, RingkvClient, Route, Routing, RunOptions, Schedule, Target};
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
@@ -167,7 +167,7 @@ impl Cluster {
     /// Like [`Cluster::ringkv`], but in a directory that the caller has prepared.
     pub fn ringkv_in(dir: TempDir, config: &ClusterConfig, arguments: &[&str]) -> Result<Self> {
         let (processes, addresses) = start_ringkv(config, dir.path(), arguments)?;
-        let access = connect_ringkv(&addresses)?;
+        let access = connect_ringkv(&addresses, dir.path())?;
         let config = config.clone();
         Ok(Self { system: System::Ringkv, processes, addresses, access, config, dir })
     }
@@ -181,7 +181,7 @@ impl Cluster {
             return Ok(());
         }
         (self.processes, self.addresses) = start_ringkv(&self.config, self.dir.path(), arguments)?;
-        self.access = connect_ringkv(&self.addresses)?;
+        self.access = connect_ringkv(&self.addresses, self.dir.path())?;
         Ok(())
     }
 
@@ -296,10 +296,11 @@ impl Cluster {
 
         let report = match &self.access {
             Access::Ringkv(..) if load.driver == Driver::Redis => redis_load(&self.redis_ports()),
-            Access::Ringkv(..) if load.driver != Driver::Raw => {
+            Access::Ringkv(target, _) if load.driver != Driver::Raw => {
                 let endpoints = endpoints(&self.addresses)?;
                 let new_client = || {
-                    let client = kvapi::Client::new(&endpoints, ClientOptions::default());
+                    let client =
+                        kvapi::Client::new(&endpoints, client_options(target.security.as_ref()));
                     client.with_multiplexing(is_multiplexed)
                 };
                 loadgen::run_library(plan, schedule, options, Consistency::default(), &new_client)
@@ -383,7 +384,8 @@ impl Cluster {
 
     /// Returns a new Rust client for ringkv.
     pub fn client(&self) -> Result<kvapi::Client> {
-        Ok(kvapi::Client::new(&endpoints(&self.addresses)?, ClientOptions::default()))
+        let security = self.ringkv_target().and_then(|target| target.security.as_ref());
+        Ok(kvapi::Client::new(&endpoints(&self.addresses)?, client_options(security)))
     }
 
     /// Returns the servers' PIDs.
@@ -529,11 +531,33 @@ fn endpoints(addresses: &[String]) -> Result<Vec<Endpoint>> {
     addresses.iter().map(|address| Ok(address.parse()?)).collect()
 }
 
-fn connect_ringkv(addresses: &[String]) -> Result<Access> {
-    let client = kvapi::Client::new(&endpoints(addresses)?, ClientOptions::default());
+fn client_options(security: Option<&Security>) -> ClientOptions {
+    ClientOptions { security: security.cloned(), ..ClientOptions::default() }
+}
+
+/// Returns the credentials that `kvctl dev up --secure` has created, if any.
+fn read_security(dir: &Path) -> Result<Option<Security>> {
+    let dir = dir.join("credentials");
+    if !dir.exists() {
+        return Ok(None);
+    }
+
+    let authorities = fs::read(dir.join("ca.crt"))?;
+    let token = fs::read_to_string(dir.join("admin.token"))?;
+    let credentials = ClientCredentials {
+        authorities: &authorities,
+        token: Some(token.trim()),
+        certificate: None,
+    };
+    Ok(Some(Security::new(&credentials)?))
+}
+
+fn connect_ringkv(addresses: &[String], dir: &Path) -> Result<Access> {
+    let security = read_security(dir)?;
+    let client = kvapi::Client::new(&endpoints(addresses)?, client_options(security.as_ref()));
     let routing = Routing::by_ring(client, |note| eprintln!("{note}"))?;
     let route = routing.route.clone();
-    let target = Target { route, timeout: TIMEOUT, security: None, read_query: "" };
+    let target = Target { route, timeout: TIMEOUT, security, read_query: "" };
     Ok(Access::Ringkv(Arc::new(target), routing))
 }
 

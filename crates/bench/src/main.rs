@@ -27,6 +27,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
+use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -55,6 +56,15 @@ struct Args {
         requires = "parts"
     )]
     cases: Vec<Case>,
+    /// Rows of the cases `baseline` and `overload` to measure, separated by commas [default: all].
+    #[arg(
+        long = "row",
+        value_delimiter = ',',
+        value_name = "ROW",
+        requires = "cases",
+        value_parser = PossibleValuesParser::new(cases::row_names())
+    )]
+    rows: Vec<String>,
     /// Rounds of the comparison, of the parts `scale`, `cpu`, `transactions`, `applications` and `breadth`,
     /// and of the case `wide` [default: 5, or 3 with --quick].
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
@@ -233,6 +243,7 @@ fn run_cases(session: &mut Session, part: Part, args: &Args) {
         baseline: args.baseline.clone(),
         transaction_rate: args.transaction_rate,
         table: args.table.clone(),
+        rows: args.rows.clone(),
         breadth: args.breadth.clone(),
     };
     let chosen = if args.cases.is_empty() { Case::value_variants() } else { &args.cases };

@@ -91,7 +91,7 @@ pub enum Case {
     FollowCost,
     /// A restore from a day's change files.
     FollowRestore,
-    /// Small values, compared with the binaries in --baseline and with etcd.
+    /// CPU time, latency and rates, compared with the binaries in --baseline.
     Baseline,
     /// Eight shards compared with one.
     Shards,

@@ -1,19 +1,16 @@
-//! The part `cpu`: CPU time per request compared with an earlier release and etcd, and how shards
-//! divide that time.
+//! The part `cpu`: what its cases share, and how shards divide the CPU time.
 //!
 //! The clusters run side by side and take turns in each round. A flush happens in one round but is
 //! caused by all rounds, so CPU times are aggregated over all rounds.
-
-use std::path::Path;
 
 use anyhow::{Context, Result};
 use loadgen::Latency;
 
 use super::{Run, median};
-use crate::cluster::{Cluster, ClusterConfig, System};
+use crate::cluster::{Cluster, ClusterConfig};
 use crate::machine::thread_times;
 use crate::results::{Part, Sample};
-use crate::session::{Load, SentTo};
+use crate::session::Load;
 use crate::temp_dir::TempDir;
 
 const CLIENTS: usize = 128;
@@ -21,62 +18,18 @@ const CLIENTS: usize = 128;
 /// each shard gets batches of the same size.
 const SHARDS: usize = 8;
 /// Targets.
-const PUT_RATIO_MAX: f64 = 0.7;
-const GET_RATIO_MAX: f64 = 0.8;
 const BUSIEST_RATIO_MAX: f64 = 0.25;
 const SHARDED_RATIO_MAX: f64 = 1.3;
 
-/// Runs the case `baseline`.
-pub fn baseline(run: &mut Run, binaries: Option<&Path>) -> Result<()> {
-    let binaries = binaries.context("pass --baseline with the programs of an earlier release")?;
-    let keys = run.session.results.effort.keys;
-    let small = |name, read_share, clients| Load::small(name, read_share, clients, keys);
-    let any = |load| Load { sent_to: SentTo::AnyNode, ..load };
-    let loads = [
-        small("put", 0.0, CLIENTS),
-        any(small("put, any node", 0.0, CLIENTS)),
-        small("get", 1.0, CLIENTS),
-        any(small("get, any node", 1.0, CLIENTS)),
-        small("put alone", 0.0, 1),
-        small("get alone", 1.0, 1),
-    ];
-    let config = run.session.config.clone();
-    let baseline_config =
-        ClusterConfig { binaries: binaries.to_owned(), port: config.port + 200, ..config.clone() };
-    let mut clusters = vec![start(&config, "now", &[])?, start(&baseline_config, "baseline", &[])?];
-    if run.has_system(System::Etcd) {
-        clusters.push(Cluster::start(System::Etcd, &config)?);
-    }
-    clusters.iter().try_for_each(|cluster| run.session.preload(cluster, &loads[0]))?;
-    let mut samples = vec![vec![Vec::new(); clusters.len()]; loads.len()];
+/// Measures a load on two clusters in turn, for all rounds.
+pub fn alternate(run: &mut Run, clusters: [&Cluster; 2], load: &Load) -> Result<[Vec<Sample>; 2]> {
+    let mut samples = [Vec::new(), Vec::new()];
     for _ in 0..run.rounds() {
-        for (load, samples) in loads.iter().zip(&mut samples) {
-            for (cluster, samples) in clusters.iter().zip(samples) {
-                samples.push(measure(run, cluster, load)?);
-            }
+        for (cluster, samples) in clusters.into_iter().zip(&mut samples) {
+            samples.push(measure(run, cluster, load)?);
         }
     }
-    for (load, samples) in loads.iter().zip(&samples) {
-        match load.clients {
-            1 => record_latency(run, load, &samples[0], &samples[1]),
-            _ => record_cost(run, load, samples),
-        }
-    }
-    Ok(())
-}
-
-fn record_cost(run: &mut Run, load: &Load, samples: &[Vec<Sample>]) {
-    let (name, now) = (load.name, &samples[0]);
-    let ratio_max = if load.read_share > 0.0 { GET_RATIO_MAX } else { PUT_RATIO_MAX };
-    record_ratio(run, &format!("{name}: CPU"), (cpu(now), cpu(&samples[1])), ratio_max);
-    run.record(
-        &format!("{name}: rate"),
-        median(now.iter().map(|it| it.per_second), 0, "per second").1,
-    );
-    for (other, samples) in ["the baseline", "etcd"].into_iter().zip(&samples[1..]) {
-        let ratios = now.iter().zip(samples).map(|(now, other)| now.per_second / other.per_second);
-        run.record(&format!("{name}: rate against {other}"), median(ratios, 2, "times").1);
-    }
+    Ok(samples)
 }
 
 pub fn record_latency(run: &mut Run, load: &Load, now: &[Sample], baseline: &[Sample]) {

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use super::cpu::{cpu, measure, record_ratio};
+use super::cpu::{self, cpu, record_ratio};
 use super::zipfian::{Delay, Setup};
 use super::{Run, median};
 use crate::results::Sample;
@@ -57,14 +57,10 @@ fn compare(run: &mut Run, baseline: &Path, delay: Delay) -> Result<()> {
 }
 
 fn alternate(run: &mut Run, setups: &[Setup; 2], load: &Load) -> Result<[Vec<Sample>; 2]> {
-    let mut samples = [Vec::new(), Vec::new()];
-    for _ in 0..run.rounds() {
-        for (setup, samples) in setups.iter().zip(&mut samples) {
-            let sample = measure(run, &setup.cluster, load)?;
-            ensure!(sample.failures == 0, "{}: {} gets failed", load.name, sample.failures);
-            samples.push(sample);
-        }
-    }
+    let samples = cpu::alternate(run, setups.each_ref().map(|setup| &setup.cluster), load)?;
+
+    let failures: u64 = samples.iter().flatten().map(|sample| sample.failures).sum();
+    ensure!(failures == 0, "{}: {failures} gets failed", load.name);
     Ok(samples)
 }
 

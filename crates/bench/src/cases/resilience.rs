@@ -22,7 +22,7 @@ use crate::cluster::{Cluster, metric, wait};
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 /// Runs `work`, while another thread keeps repeating `step`.
-fn beside<T>(mut step: impl FnMut() + Send, work: impl FnOnce() -> T) -> T {
+pub fn beside<T>(mut step: impl FnMut() + Send, work: impl FnOnce() -> T) -> T {
     struct SetOnDrop<'a>(&'a AtomicBool);
     impl Drop for SetOnDrop<'_> {
         fn drop(&mut self) {

@@ -44,6 +44,7 @@ use crate::cluster::{Cluster, ClusterConfig};
 /// One-way delay between nodes, each of which has its own zone.
 const ZONE_DELAY: Duration = Duration::from_millis(5);
 const NEAR_ZONE_DELAY: Duration = Duration::from_millis(1);
+const FAR_ZONE_DELAY: Duration = Duration::from_millis(30);
 const SYNC_DELAY: Duration = Duration::from_millis(20);
 /// The nodes' client ports, relative to the first. `kvctl dev up` chooses them.
 const NODE_OFFSETS: [u16; 3] = [0, 10, 20];
@@ -58,6 +59,7 @@ pub enum Delay {
     None,
     NearZones,
     Zones,
+    FarZones,
     Syncs,
 }
 
@@ -68,6 +70,7 @@ impl Delay {
             Self::None | Self::Syncs => None,
             Self::NearZones => Some(NEAR_ZONE_DELAY),
             Self::Zones => Some(ZONE_DELAY),
+            Self::FarZones => Some(FAR_ZONE_DELAY),
         }
     }
 
@@ -76,6 +79,7 @@ impl Delay {
             Self::None => "no delay".to_owned(),
             Self::NearZones => format!("{} ms between zones", NEAR_ZONE_DELAY.as_millis()),
             Self::Zones => format!("{} ms between zones", ZONE_DELAY.as_millis()),
+            Self::FarZones => format!("{} ms between zones", FAR_ZONE_DELAY.as_millis()),
             Self::Syncs => format!("{} ms syncs", SYNC_DELAY.as_millis()),
         }
     }
@@ -119,7 +123,7 @@ impl Setup {
         let cluster = cpu::start(&config, "ringkv", &arguments)?;
         match delay {
             Delay::None => {}
-            Delay::NearZones | Delay::Zones => {
+            Delay::NearZones | Delay::Zones | Delay::FarZones => {
                 ensure!(proxies.iter().any(Proxy::is_used), "no link is delayed")
             }
             Delay::Syncs => shim.delay_syncs(SYNC_DELAY)?,

@@ -24,13 +24,7 @@ pub fn run(run: &mut Run) -> Result<()> {
 
         for _ in 0..run.rounds() {
             let cluster = Cluster::ringkv(&run.session.config, &[])?;
-            let measure =
-                |is_idempotent, length| cpu_micros(run, &cluster, calls, is_idempotent, length);
-
-            measure(false, Duration::from_secs(1))?;
-            let plain = measure(false, run.session.results.effort.duration)?;
-            measure(true, WARM_UP)?;
-            let idempotent = measure(true, run.session.results.effort.duration)?;
+            let (plain, idempotent) = measure(run, &cluster, calls)?;
 
             plain_micros.push(plain);
             ratios.push(idempotent / plain);
@@ -40,6 +34,17 @@ pub fn run(run: &mut Run) -> Result<()> {
         run.record_at_most(&format!("{calls} in flight, idempotent"), ratios, "times", RATIO_MAX);
     }
     Ok(())
+}
+
+/// Returns the CPU time of a plain put and of an idempotent put, in microseconds.
+pub fn measure(run: &Run, cluster: &Cluster, calls: usize) -> Result<(f64, f64)> {
+    let duration = run.session.results.effort.duration;
+    let measure = |is_idempotent, length| cpu_micros(run, cluster, calls, is_idempotent, length);
+
+    measure(false, Duration::from_secs(1))?;
+    let plain = measure(false, duration)?;
+    measure(true, WARM_UP)?;
+    Ok((plain, measure(true, duration)?))
 }
 
 fn cpu_micros(

@@ -10,7 +10,7 @@ use loadgen::{Report, RingkvClient, Schedule, Target};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::{beside, failures, throttle};
-use crate::cases::Run;
+use crate::cases::{Run, chosen_rows};
 use crate::cluster::Cluster;
 use crate::session::Load;
 
@@ -30,43 +30,61 @@ enum Generator {
     Transactions,
 }
 
-const GENERATORS: [(&str, Generator); 4] = [
-    ("the Rust client", Generator::Library),
-    ("streams without limits", Generator::Streams),
-    ("HTTP/1.1", Generator::Http),
-    ("transactions", Generator::Transactions),
+/// The peak is measured with the long timeout.
+const SHORT: Duration = Duration::from_millis(250);
+const LONG: Duration = Duration::from_secs(5);
+
+const ROWS: [(&str, (Generator, Duration)); 8] = [
+    ("rust-client-250ms", (Generator::Library, SHORT)),
+    ("rust-client-5s", (Generator::Library, LONG)),
+    ("streams-250ms", (Generator::Streams, SHORT)),
+    ("streams-5s", (Generator::Streams, LONG)),
+    ("http-250ms", (Generator::Http, SHORT)),
+    ("http-5s", (Generator::Http, LONG)),
+    ("transactions-250ms", (Generator::Transactions, SHORT)),
+    ("transactions-5s", (Generator::Transactions, LONG)),
 ];
 
-pub fn run(run: &mut Run) -> Result<()> {
+pub fn row_names() -> impl Iterator<Item = &'static str> {
+    ROWS.into_iter().map(|(name, _)| name)
+}
+
+pub fn run(run: &mut Run, rows: &[String]) -> Result<()> {
     let files = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files })?;
-    let deadlines = [Duration::from_millis(250), Duration::from_secs(5)];
-    for (name, generator) in GENERATORS {
-        let cluster = Cluster::ringkv(&run.session.config, &["--partitions", "16"])?;
-        let sender = |deadline| Sender { cluster: &cluster, deadline, generator };
-        let peak =
-            sender(deadlines[1]).measure(run, Schedule::Closed(run.sizes.load / 2))?.0.per_second;
-        let mut slowest_status = Duration::ZERO;
-        for deadline in deadlines {
-            for (factor, percent_min) in [(3.0, 70.0), (10.0, 50.0)] {
-                let (report, status) =
-                    sender(deadline).measure(run, Schedule::Open(factor * peak, run.sizes.load))?;
-                slowest_status = slowest_status.max(status);
-                let name = format!("{name}, {deadline:?}, {factor} times the peak");
-                run.record_share(&format!("{name}, rate"), (report.per_second, peak), percent_min);
-                eprintln!("  ... {:?}", report.errors);
-                let count = |kind| report.errors.get(kind).copied().unwrap_or(0);
-                // Operations that the generator could not start say nothing about the nodes.
-                let (failed, not_applied) =
-                    (failures(&report) - count("not-started"), report.retryable + count("connect"));
-                if failed > 0 {
-                    let name = format!("{name}, failures that were not applied");
-                    run.record_share(&name, (not_applied as f64, failed as f64), 90.0);
-                }
-            }
-        }
-        run.record(&format!("{name}, the slowest status request"), format!("{slowest_status:.1?}"));
+
+    for (name, (generator, deadline)) in chosen_rows(ROWS, rows)? {
+        run.row = Some(name);
+        measure_row(run, generator, deadline)?;
     }
+    Ok(())
+}
+
+fn measure_row(run: &mut Run, generator: Generator, deadline: Duration) -> Result<()> {
+    let cluster = Cluster::ringkv(&run.session.config, &["--partitions", "16"])?;
+    let sender = |deadline| Sender { cluster: &cluster, deadline, generator };
+    let peak = sender(LONG).measure(run, Schedule::Closed(run.sizes.load / 2))?.0.per_second;
+
+    let mut slowest_status = Duration::ZERO;
+    for (factor, percent_min) in [(3.0, 70.0), (10.0, 50.0)] {
+        let (report, status) =
+            sender(deadline).measure(run, Schedule::Open(factor * peak, run.sizes.load))?;
+        slowest_status = slowest_status.max(status);
+
+        let name = format!("{factor} times the peak");
+        run.record_share(&format!("{name}, rate"), (report.per_second, peak), percent_min);
+        eprintln!("  ... {:?}", report.errors);
+
+        // Operations that the generator could not start say nothing about the nodes.
+        let count = |kind| report.errors.get(kind).copied().unwrap_or(0);
+        let failed = failures(&report) - count("not-started");
+        let not_applied = report.retryable + count("connect");
+        if failed > 0 {
+            let name = format!("{name}, failures that were not applied");
+            run.record_share(&name, (not_applied as f64, failed as f64), 90.0);
+        }
+    }
+    run.record("the slowest status request", format!("{slowest_status:.1?}"));
     Ok(())
 }
 
