@@ -412,12 +412,18 @@ impl<C: Cluster> Run<'_, C> {
     }
 
     fn respond(&mut self, outcome: Outcome) {
+        // On an overloaded cluster, a wide transaction outlasts its locks' TTL although it is not stuck.
+        let is_contention = |error: &C::Error| {
+            error.kind() == StepError::Locked { is_overdue: true } && !self.lock_wait.is_stuck()
+        };
+
         let response = if let Outcome::NotApplied(partition) = outcome {
             Err(match self.errors.remove_entry(&partition).or_else(|| self.errors.pop_last()) {
                 // The step may have been applied, but the transaction is aborted.
                 Some((partition, error)) if error.kind() == StepError::Unknown => {
                     C::Error::new(partition, StepError::Unavailable)
                 }
+                Some((_, error)) if is_contention(&error) => C::Error::CONTENDED,
                 Some((_, error)) => error,
                 None => C::Error::TIMED_OUT,
             })

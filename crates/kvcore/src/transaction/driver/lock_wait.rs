@@ -26,6 +26,12 @@ impl<C: Cluster> Default for LockWait<C> {
 }
 
 impl<C: Cluster> LockWait<C> {
+    /// Returns whether so many attempts have met a lock that its recovery would have succeeded by now.
+    #[must_use]
+    pub fn is_stuck(&self) -> bool {
+        self.backoff == BACKOFF_MAX
+    }
+
     /// Returns when to make the next attempt of a request of `bytes` bytes.
     ///
     /// # Errors
@@ -38,7 +44,7 @@ impl<C: Cluster> LockWait<C> {
         deadline: Instant,
     ) -> Result<Instant, C::Error> {
         let locked = || C::Error::new(partition, StepError::Locked { is_overdue });
-        if is_overdue && self.backoff == BACKOFF_MAX && self.permit.is_none() {
+        if is_overdue && self.is_stuck() && self.permit.is_none() {
             self.permit = Some(cluster.admit_waiting(bytes).ok_or_else(locked)?);
         }
         self.backoff = (2 * self.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
