@@ -43,6 +43,8 @@ const UNITS_MIN: usize = 1500;
 const AGE_MAX: Duration = Duration::from_secs(2);
 /// How long a lane remembers its slowest request.
 const LATENCY_MEMORY: Duration = Duration::from_secs(10);
+/// How long a waiter that has timed out is evidence of a backlog.
+const TIMEOUT_MEMORY: Duration = Duration::from_secs(1);
 
 /// The token of a request. Requests without one count as one client.
 pub type Client = Option<AccessTokenId>;
@@ -84,8 +86,8 @@ struct Lane {
     admitted: usize,
     /// When the slowest recent bulk work was completed, and its latency.
     slowest: Option<(Instant, Duration)>,
-    /// The latency of the last small request.
-    last_latency: Duration,
+    /// When a waiter has last timed out, and its request's timeout.
+    timed_out: Option<(Instant, Duration)>,
 }
 
 impl Admission {
@@ -127,6 +129,28 @@ impl Admission {
         ticket.await.expect("a waiter is dropped only after its receiver")
     }
 
+    /// Returns whether a small request would only wait for half of its timeout, and then be rejected. A flood
+    /// of such waiters would take the CPU time that the admitted requests need.
+    #[must_use]
+    pub fn is_backlogged(&self, client: Client, cost: Cost, timeout: Duration) -> bool {
+        let state = self.0.state.lock();
+        let Some(lane) = state.lanes.get(&cost.class()) else { return false };
+        let Some((at, missed_timeout)) = lane.timed_out else { return false };
+
+        // Until a similar request has timed out, the queue may be a burst for which the window still grows.
+        let now = Instant::now();
+        let has_evidence = now - at < TIMEOUT_MEMORY && timeout <= 2 * missed_timeout;
+        let queued = lane.queue.len_of(client);
+        cost.is_small()
+            && has_evidence
+            && !lane.window.starts_within(queued, cost.units(), timeout / 2, now)
+    }
+
+    /// Records that a request with this timeout could not start in time.
+    pub fn note_timeout(&self, cost: Cost, timeout: Duration) {
+        self.update(cost.class(), |lane| lane.timed_out = Some((Instant::now(), timeout)));
+    }
+
     /// Lets the other ready tasks run. Of all pipelines that call this, only one for each thread
     /// resumes in each round of the scheduler.
     pub async fn yield_to_requests(&self) {
@@ -166,7 +190,8 @@ impl Admission {
         let mut started = Vec::new();
         while let Some((class, client)) = self.next_turn(&mut state) {
             let lane = state.lanes.get_mut(&class).expect("the lane has a waiter");
-            let latency = lane.latency_max(now).max(lane.last_latency);
+            let is_small = class.size <= Size::Small;
+            let latency = if is_small { lane.window.latency(now) } else { lane.latency_max(now) };
             let waiter = lane.queue.take(client, latency, now).expect("the client has a waiter");
 
             let time_left = waiter.time_left(now);
@@ -267,7 +292,6 @@ impl Lane {
 
         self.window.complete(request.id, units, now);
         if request.class.size <= Size::Small {
-            self.last_latency = latency;
             return;
         }
 
@@ -298,13 +322,15 @@ impl Lane {
 impl Timing {
     /// Returns how long a request should take once it has started.
     fn target(self, cost: Cost, timeout: Duration) -> Duration {
-        // A request may wait for half of its timeout, and needs a margin in the other half.
-        let longest = scaled(TARGET_MAX, self.election_timeout).min(timeout / 4);
+        let longest = scaled(TARGET_MAX, self.election_timeout);
 
-        // Small requests share their log entries and messages only if many are in progress.
+        // Small requests share their log entries and messages only if many are in progress. Under
+        // overload the newest waiter starts, so it has twice this time.
         if cost.is_small() {
-            return longest;
+            return longest.min(timeout / 2);
         }
-        longest.min(BULK_DELAY + COMMITS_PER_REQUEST * self.commit)
+
+        // Bulk work may wait for half of its timeout, and needs a margin in the other half.
+        longest.min(timeout / 4).min(BULK_DELAY + COMMITS_PER_REQUEST * self.commit)
     }
 }

@@ -32,6 +32,10 @@ impl Queue {
         self.by_client.values().map(VecDeque::len).sum()
     }
 
+    pub fn len_of(&self, client: Client) -> usize {
+        self.by_client.get(&client).map_or(0, VecDeque::len)
+    }
+
     pub fn push(&mut self, client: Client, waiter: Waiter) {
         self.by_client.entry(client).or_default().push_back(waiter);
     }

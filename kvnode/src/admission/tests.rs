@@ -112,6 +112,28 @@ async fn a_small_request_that_would_miss_its_short_deadline_is_passed_over() {
 }
 
 #[tokio::test]
+async fn a_backlog_rejects_only_its_own_token_and_timeout_after_a_waiter_has_timed_out() {
+    let _clock = TestClock::fast_forward();
+    let timeout = Duration::from_millis(300);
+    let admission = small_node();
+    let running = fill_with_transfers(&admission, timeout);
+
+    let wait = |_| Box::pin(admission.admit(None, transfer(), timeout));
+    let mut waiting: Vec<_> = (0..2 * running.len()).map(wait).collect();
+    assert!(waiting.iter_mut().all(|waiter| waiter.now_or_never().is_none()));
+    assert!(!admission.is_backlogged(None, transfer(), timeout), "it may be a burst");
+
+    admission.note_timeout(transfer(), timeout);
+    assert!(admission.is_backlogged(None, transfer(), timeout));
+    assert!(!admission.is_backlogged(token(1), transfer(), timeout));
+    assert!(!admission.is_backlogged(None, transfer(), TIMEOUT));
+
+    drop(waiting);
+    admission.tick(LOCAL);
+    assert!(!admission.is_backlogged(None, transfer(), timeout), "the queue is empty");
+}
+
+#[tokio::test]
 async fn small_requests_may_take_longer_than_bulk_work() {
     let _clock = TestClock::fast_forward();
     let admission = small_node();
@@ -124,6 +146,22 @@ async fn small_requests_may_take_longer_than_bulk_work() {
     let began = Instant::now();
     join_all((0..1000).map(|_| work())).await;
     assert!(began.elapsed() < 15 * 3 * BULK_DELAY, "{:?}", began.elapsed());
+}
+
+#[tokio::test]
+async fn the_window_grows_for_small_requests_that_need_a_third_of_their_timeout() {
+    let _clock = TestClock::fast_forward();
+    let timeout = Duration::from_millis(900);
+    let admission = small_node();
+
+    let mut sizes = Vec::new();
+    for _ in 0..2 {
+        let running = fill_with_transfers(&admission, timeout);
+        sizes.push(running.len());
+        sleep(timeout / 3).await;
+    }
+
+    assert!(sizes[1] > sizes[0], "{sizes:?}");
 }
 
 #[tokio::test]

@@ -35,12 +35,19 @@ impl Frontend {
             return Err(reject(cost, Overload::RequestBuffer));
         }
 
+        if self.admission().is_backlogged(caller.token_id(), cost, timeout) {
+            return Err(reject(cost, Overload::Admission));
+        }
+
         // The wait for the request buffer counts, but a slow upload still gets a chance.
         let start_by = (received_at + timeout / 2).max(now + timeout / 10);
         tokio::select! {
             biased;
             ticket = self.admission().admit(caller.token_id(), cost, timeout) => Ok(ticket),
-            () = sleep_until(start_by.into()) => Err(reject(cost, Overload::Admission)),
+            () = sleep_until(start_by.into()) => {
+                self.admission().note_timeout(cost, timeout);
+                Err(reject(cost, Overload::Admission))
+            }
             () = signaled(self.stopping()) => Err(request_rejection(RequestError::ShuttingDown, None)),
         }
     }

@@ -172,6 +172,12 @@ impl Limiter {
         recent.any(|it| (work.units as f64) < it.units_within(target) * it.busy_share)
     }
 
+    /// Returns how long a request takes now. The last request alone may have been lucky.
+    fn latency(&self, now: Instant) -> Duration {
+        let recent = self.measured.map(|it| it.throughput).filter(|it| now < it.expires_at);
+        recent.map_or(self.last_latency, |it| it.latency.max(self.last_latency))
+    }
+
     /// Returns the last measurement, unless it has expired.
     fn measurement(&mut self, now: Instant) -> Option<Measurement> {
         self.close_interval_if_due(now);

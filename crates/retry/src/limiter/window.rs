@@ -37,6 +37,20 @@ impl ConcurrencyWindow {
         self.limiter.has_space(work, target, units_min, now)
     }
 
+    /// Returns whether a request behind `queued` requests of `units` each would start within `wait`.
+    #[must_use]
+    pub fn starts_within(&self, queued: usize, units: usize, wait: Duration, now: Instant) -> bool {
+        // The completions of the next round start as many requests as are in progress.
+        let work = Work { requests: queued, units: queued * units };
+        self.limiter.has_space(work, wait, self.units, now)
+    }
+
+    /// Returns how long a request takes once it has started.
+    #[must_use]
+    pub fn latency(&self, now: Instant) -> Duration {
+        self.limiter.latency(now)
+    }
+
     /// Counts a request, whether or not the window is open.
     pub fn start(&mut self, units: usize, now: Instant) -> RequestId {
         self.last_id += 1;

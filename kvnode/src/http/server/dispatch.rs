@@ -28,7 +28,7 @@ use super::audit::AuditEntry;
 use super::authorization::required_permission;
 use super::body::RequestBody;
 use super::extract::Deadline;
-use super::overload::{Overloaded, RejectionPacer};
+use super::overload::{Overloaded, RejectionPacer, is_for_operators};
 use super::slow::{CancellableRead, RequestInfo};
 use super::stream_limits::StreamLimits;
 use super::values::decimal;
@@ -63,7 +63,7 @@ pub struct ConnectionInfo {
 pub struct HttpServer {
     pub app: Arc<App>,
     router: axum::Router,
-    rejections: RejectionPacer,
+    pub(super) rejections: RejectionPacer,
     pub(super) stream_limits: StreamLimits,
 }
 
@@ -92,6 +92,15 @@ impl HttpServer {
         let is_read = request.method().is_safe();
         let wants_time = stamps::wants_time(request.headers());
         let timeout = kvapi::headers::timeout(request.headers()).ok().flatten();
+
+        // An HTTP/2 connection has one task for all of its requests.
+        if self.rejections.is_flooded()
+            && !is_read
+            && version != Version::HTTP_2
+            && !is_for_operators(request.uri().path())
+        {
+            Box::pin(self.rejections.wait_for_turn(started.into())).await;
+        }
 
         let mut response = self.dispatch(request, connection, started).await;
         if response.status().is_server_error()

@@ -12,7 +12,6 @@ use super::app::App;
 use super::connection::{self, Signals};
 use super::dispatch::HttpServer;
 use super::over_limit;
-use super::overload::admit_connection;
 use super::watchdog::Activity;
 use crate::frontend::accept::{pause_after, shutdown_grace};
 use crate::frontend::limits::CONCURRENT_REJECTIONS_MAX;
@@ -45,7 +44,7 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
             let accepted_at = Instant::now();
             tasks.spawn(async move {
                 let _guard = ConnectionGuard::new(&server.app);
-                if admit_connection(&stream, accepted_at).await {
+                if server.rejections.admit_connection(&stream, accepted_at).await {
                     let activity = Arc::new(Activity::new(slot));
                     let signals = Signals { stop, closing, activity };
                     // Boxed, so that a connection that is never served stays cheap.
