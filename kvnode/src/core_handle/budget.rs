@@ -10,7 +10,7 @@
 //! from one [`LoadShedder`].
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use placement::PartitionId;
@@ -57,8 +57,15 @@ struct Shared {
     shedder: LoadShedder,
     pacer: Pacer,
     pool: Pool,
-    /// Each partition's part of `used`.
-    partitions: Box<[AtomicUsize]>,
+    partitions: Box<[PartitionUse]>,
+}
+
+#[derive(Debug, Default)]
+struct PartitionUse {
+    used: AtomicUsize,
+    /// Whether a command was rejected at the partition's own limit. This indicates a slow disk only
+    /// if the partition then completes another command.
+    was_full: AtomicBool,
 }
 
 /// A share of the budget, released on drop.
@@ -83,7 +90,7 @@ impl WriteBudget {
             shedder: LoadShedder::default(),
             pacer: Pacer::default(),
             pool,
-            partitions: (0..PARTITION_SLOTS).map(|_| AtomicUsize::new(0)).collect(),
+            partitions: (0..PARTITION_SLOTS).map(|_| PartitionUse::default()).collect(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -138,16 +145,17 @@ impl WriteBudget {
         let counted = bytes.min(allowed / 2);
 
         let slot = partition.as_usize() % PARTITION_SLOTS;
-        let held = shared.partitions[slot].load(Ordering::Relaxed);
+        let usage = &shared.partitions[slot];
+        let held = usage.used.load(Ordering::Relaxed);
         if held >= partition_limit(allowed, priority) {
-            shared.shedder.note_full();
+            usage.was_full.store(true, Ordering::Relaxed);
             return None;
         }
 
         let used = shared.used.fetch_add(counted, Ordering::Relaxed);
         let fits = used.saturating_add(counted) <= capacity(allowed, priority, timeout);
         if fits || used == 0 || (held == 0 && bytes <= TINY_BYTES_MAX) {
-            shared.partitions[slot].fetch_add(counted, Ordering::Relaxed);
+            usage.used.fetch_add(counted, Ordering::Relaxed);
             return Some(Reservation {
                 shared: Arc::clone(shared),
                 slot,
@@ -210,13 +218,19 @@ impl Reservation {
 
         let latency = self.in_flight.complete(bytes, Instant::now());
         self.shared.pacer.note_write(latency);
+
+        let was_full = &self.shared.partitions[self.slot].was_full;
+        if was_full.load(Ordering::Relaxed) {
+            was_full.store(false, Ordering::Relaxed);
+            self.shared.shedder.note_full();
+        }
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.shared.used.fetch_sub(self.counted, Ordering::Relaxed);
-        self.shared.partitions[self.slot].fetch_sub(self.counted, Ordering::Relaxed);
+        self.shared.partitions[self.slot].used.fetch_sub(self.counted, Ordering::Relaxed);
     }
 }
 
@@ -237,6 +251,49 @@ mod tests {
         shared.shedder.note_full();
         shared.shedder.begin(began).complete(bytes, began + second);
         shared.allowed(Priority::Bulk, BYTES_MIN, second, began + 2 * second)
+    }
+
+    /// Returns whether a slow write now lowers the limit.
+    fn counts_as_slow(budget: &WriteBudget) -> bool {
+        let began = Instant::now();
+        let second = Duration::from_secs(1);
+
+        budget.shared.shedder.begin(began).complete(MIB, began + 10 * second);
+        budget.shared.allowed(Priority::Bulk, BYTES_MIN, second, began + 11 * second) == BYTES_MIN
+    }
+
+    #[test]
+    fn a_full_partition_that_completes_a_write_counts_as_a_slow_disk() {
+        let budget = WriteBudget::new(Pool::new(16 * MIB));
+        let long = Duration::from_secs(5);
+        let mut writes: Vec<_> = (0..100).filter_map(|_| budget.reserve(ONE, MIB, long)).collect();
+
+        // A start in the future makes the latency zero, so this write cannot close an interval.
+        let mut write = writes.pop().unwrap();
+        write.in_flight = budget.shared.shedder.begin(Instant::now() + Duration::from_secs(3600));
+        write.complete();
+
+        assert!(counts_as_slow(&budget));
+    }
+
+    #[test]
+    fn a_stuck_partition_leaves_the_others_their_budget_after_the_throughput_falls() {
+        let budget = WriteBudget::new(Pool::new(256 * MIB));
+        let shedder = &budget.shared.shedder;
+        let long = Duration::from_secs(5);
+        let second = Duration::from_secs(1);
+
+        let began = Instant::now();
+        shedder.begin(began).complete(200 * MIB, began + second);
+        let allowed = |now| budget.shared.allowed(Priority::Bulk, BYTES_MIN, long, now);
+        assert_eq!(allowed(began + 2 * second), 100 * MIB);
+
+        let stuck: Vec<_> = (0..100).filter_map(|_| budget.reserve(ONE, MIB, long)).collect();
+        assert_eq!(stuck.len(), 50);
+
+        shedder.begin(began + 2 * second).complete(MIB, began + 3 * second);
+        assert_eq!(allowed(began + 4 * second), 100 * MIB);
+        assert!(budget.reserve(OTHER, MIB, long).is_some());
     }
 
     #[test]
@@ -290,6 +347,7 @@ mod tests {
         let long = Duration::from_secs(5);
         let stuck: Vec<_> = (0..100).filter_map(|_| budget.reserve(ONE, MIB, long)).collect();
         assert_eq!(stuck.len(), 8);
+        assert!(!counts_as_slow(&budget), "the disk would count as slow");
         assert!(budget.reserve(OTHER, MIB, long).is_some());
         drop(stuck);
         assert_eq!(budget.shared.written.load(Ordering::Relaxed), 0, "nothing was written");

@@ -25,6 +25,7 @@ pub(super) struct Interval {
     units: usize,
     in_flight_max: usize,
     total_latency: Duration,
+    latency_max: Duration,
     /// A histogram of the time beyond the base latency, by powers of two of microseconds.
     waits: [u32; 32],
 }
@@ -38,6 +39,7 @@ pub(super) struct Throughput {
     pub busy_share: f64,
     /// The mean latency.
     pub latency: Duration,
+    pub latency_max: Duration,
     /// The median time beyond the base latency, rounded down to a power of two.
     pub median_wait: Duration,
     pub in_flight_max: usize,
@@ -56,6 +58,7 @@ impl Interval {
             units: 0,
             in_flight_max: 0,
             total_latency: Duration::ZERO,
+            latency_max: Duration::ZERO,
             waits: [0; 32],
         }
     }
@@ -72,6 +75,7 @@ impl Interval {
         self.requests += 1;
         self.units += units;
         self.total_latency += latency;
+        self.latency_max = self.latency_max.max(latency);
         self.waits[latency.saturating_sub(base).as_micros().max(1).ilog2().min(31) as usize] += 1;
 
         if self.closes_at.is_none() && self.length >= LENGTH_MIN && self.length >= self.latency() {
@@ -115,6 +119,7 @@ impl Interval {
             units_per_second: self.units as f64 / seconds,
             busy_share: self.length.div_duration_f64(self.length + self.idle),
             latency: self.latency(),
+            latency_max: self.latency_max,
             median_wait: self.median_wait(),
             in_flight_max: self.in_flight_max,
             expires_at: self.last_completed + lifetime,

@@ -1,7 +1,7 @@
 //! The one overload controller of nodes and clients (ADR 68).
 //!
 //! By Little's law, a new request takes as long as the work in flight divided by the throughput. So
-//! every limit here is the measured throughput times a target latency, wherever the bottleneck is.
+//! every limit here starts from the measured throughput times a target latency, wherever the bottleneck is.
 //!
 //! A caller that can queue a request starts with a small limit, which grows with the throughput. A caller
 //! that must reject it has no limit until a queue is measured, because a burst is no overload.
@@ -10,6 +10,7 @@
 
 mod interval;
 mod shedder;
+mod slow_limit;
 #[cfg(test)]
 mod tests;
 mod window;
@@ -18,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use self::interval::{Interval, Throughput};
 pub use self::shedder::{InFlight, LoadShedder};
+use self::slow_limit::SlowLimit;
 pub use self::window::{ConcurrencyWindow, RequestId};
 
 /// This many requests are admitted whatever the throughput, unless they are large.
@@ -32,8 +34,6 @@ const BATCHING_TIME: Duration = Duration::from_millis(5);
 const STANDING_SHARE: f64 = 0.05;
 /// A server with a lower latency is not slow, however short a timeout is.
 const SLOW_LATENCY_MIN: Duration = Duration::from_millis(500);
-/// On a slow server, large requests aim at this share of their timeouts.
-const SLOW_TARGET_SHARE: f64 = 0.6;
 /// Requests that take this many times their target disprove the minimum size of a window.
 const SLOW_FACTOR: u32 = 3;
 
@@ -48,6 +48,9 @@ struct Limiter {
     /// The mean latency without a queue. Distance and slow disks are no overload.
     base: Duration,
     last_latency: Duration,
+    slow_limit: Option<SlowLimit>,
+    /// The last result of [`Limiter::units_max`].
+    units_limit: usize,
 }
 
 /// While requests are rejected, a queue may be short only because of the limit.
@@ -55,8 +58,6 @@ struct Limiter {
 struct Rejections {
     /// The longest timeout that was rejected.
     timeout: Duration,
-    /// The same for large requests on a slow server.
-    slow_timeout: Duration,
     /// Whether a request did not fit in [`Limiter::units_max`].
     was_full: bool,
 }
@@ -127,29 +128,33 @@ impl Limiter {
         let sustained = measured.throughput.latency.min(measured.previous_latency.max(waited));
 
         let late_after = timeout.max(SLOW_LATENCY_MIN);
-        let limited_timeout = measured.rejections.slow_timeout.max(self.rejections.slow_timeout);
-        if sustained < late_after && limited_timeout * 5 / 4 < late_after {
-            return true;
+        let is_covered = self.slow_limit.is_some_and(|limit| limit.covers(late_after));
+        if !is_covered {
+            if sustained < late_after {
+                return true;
+            }
+            self.slow_limit = SlowLimit::new(measured.throughput, late_after);
         }
 
-        let target = late_after.mul_f64(SLOW_TARGET_SHARE);
-        let fits = (in_flight as f64) < measured.throughput.requests_within(target);
+        let fits = self.slow_limit.is_none_or(|limit| limit.admits(in_flight));
         if !fits {
             self.rejections.timeout = self.rejections.timeout.max(timeout);
-            self.rejections.slow_timeout = self.rejections.slow_timeout.max(late_after);
         }
         fits
     }
 
     /// Returns how many units complete within `target`, for a caller that rejects the rest. The limit
-    /// falls below `initial` only while requests are both slow and rejected.
+    /// falls only while requests are both slow and rejected, and is otherwise at least `initial`.
     fn units_max(&mut self, target: Duration, initial: usize, now: Instant) -> usize {
-        let Some(measured) = self.measurement(now) else { return initial };
-        let units = measured.throughput.units_within(target) as usize;
+        let measured = self.measurement(now);
+        let units = measured.map_or(0, |it| it.throughput.units_within(target) as usize);
+        let is_saturated = measured
+            .is_some_and(|it| it.rejections.was_full && it.throughput.latency >= target / 2);
 
-        let is_saturated =
-            measured.rejections.was_full && measured.throughput.latency >= target / 2;
-        if is_saturated { units } else { units.max(initial) }
+        // Stuck requests that were admitted under a high limit would fill a lower limit.
+        let highest = self.units_limit.max(units).max(initial);
+        self.units_limit = if is_saturated { units } else { highest };
+        self.units_limit
     }
 
     /// Returns whether to start a request, or else to queue it, so that it takes at most about `target`.
@@ -189,6 +194,7 @@ impl Limiter {
         let throughput = interval.restart();
         let rejections = std::mem::take(&mut self.rejections);
         let previous = self.measured.map(|measured| measured.throughput);
+        self.slow_limit = self.slow_limit.and_then(|limit| limit.adjusted_to(throughput));
 
         // The base may rise only while the queue is as short as shedding can make it. An interval's
         // requests may have queued during the previous interval.

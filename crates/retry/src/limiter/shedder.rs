@@ -40,8 +40,8 @@ impl LoadShedder {
         self.limiter().admits_large(self.0.in_flight.load(Relaxed), timeout, now)
     }
 
-    /// Returns how many units complete within `target`. That is at least `initial`, unless requests
-    /// are slow and some [did not fit](Self::note_full).
+    /// Returns how many units complete within `target`. That is at least `initial` and the last
+    /// result, unless requests are slow and some [did not fit](Self::note_full).
     #[must_use]
     pub fn units_max(&self, target: Duration, initial: usize, now: Instant) -> usize {
         self.limiter().units_max(target, initial, now)

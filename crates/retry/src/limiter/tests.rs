@@ -210,6 +210,34 @@ fn shedding_ends_when_a_slow_disk_recovers() {
 }
 
 #[test]
+fn a_high_latency_without_a_queue_does_not_shrink_the_limit() {
+    let sync_time = |writes, elapsed| match elapsed < 30 * SECOND {
+        true => writes * SECOND / 12,
+        false => SECOND * 9 / 10,
+    };
+
+    let [_, second] = offer_with_shared_syncs(30, 2 * SECOND, sync_time);
+    assert!(second.in_time >= 400 && second.percent_late() <= 5, "{second:?}");
+}
+
+#[test]
+fn the_limit_on_large_requests_ends_despite_stuck_requests_while_none_is_late() {
+    const STUCK: usize = 30;
+
+    for latency in [100, 900].map(Duration::from_millis) {
+        let (mut limiter, mut now) = after_rounds(2, 20, 2 * SECOND);
+        assert!(!limiter.admits_large(STUCK, SECOND, now));
+
+        for _ in 0..2000 {
+            now += latency;
+            limiter.record(1, latency, STUCK, now);
+            limiter.admits_large(STUCK, SECOND, now);
+        }
+        assert!(limiter.admits_large(10 * IN_FLIGHT_MIN, SECOND, now), "{latency:?}");
+    }
+}
+
+#[test]
 fn one_stall_does_not_lower_the_minimum() {
     let sync_time = |_, elapsed: Duration| match elapsed.as_secs() {
         10 | 11 => 4 * SECOND,
@@ -325,11 +353,11 @@ fn the_limit_on_units_falls_only_while_requests_are_slow_and_rejected() {
 }
 
 #[test]
-fn the_limit_on_units_grows_with_the_throughput_until_its_measurement_expires() {
+fn the_limit_on_units_grows_with_the_throughput_and_outlasts_its_measurement() {
     let (mut limiter, now) = after_rounds(2, 10, SECOND / 8);
 
     assert_eq!(limiter.units_max(SECOND / 2, 1, now), 40_000);
-    assert_eq!(limiter.units_max(SECOND / 2, 1, now + 2 * SECOND), 1);
+    assert_eq!(limiter.units_max(SECOND / 2, 1, now + 2 * SECOND), 40_000);
 }
 
 #[test]
