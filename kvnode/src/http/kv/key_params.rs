@@ -122,7 +122,7 @@ pub struct WriteHeaders {
 
 pub fn request_options(app: &App, head: &Parts) -> Result<RequestOptions, ApiError> {
     let direct = parse_route(app, &head.headers)? == RouteMode::Direct;
-    let Deadline(deadline) = Deadline::of(&head.headers, app.limits())?;
+    let Deadline(deadline) = Deadline::of(&head.headers, &head.extensions, app.limits())?;
     Ok(RequestOptions { direct, deadline })
 }
 

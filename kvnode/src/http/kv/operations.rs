@@ -28,7 +28,7 @@ use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::{ApiError, body_rejection, malformed, reject};
 use crate::http::server::app::App;
 use crate::http::server::body::BufferedBody;
-use crate::http::server::extract::{Deadline, parse_operations, read_body, read_json};
+use crate::http::server::extract::{Deadline, TurnWait, parse_operations, read_body, read_json};
 use crate::http::server::raw_values::Format;
 use crate::http::server::stamps::StampHeader;
 use crate::http::server::values::{decode_text_or_base64, text_or_base64};
@@ -99,8 +99,9 @@ impl Operations {
         let idempotency_key = parse_idempotency_key(app, headers)?;
         let stamp = StampHeader::parse(app, headers)?;
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
-        let received_at = Instant::now();
-        let Deadline(deadline) = Deadline::of(headers, app.limits())?;
+        let upload_began = Instant::now();
+        let received_at = upload_began - TurnWait::of(request.extensions());
+        let Deadline(deadline) = Deadline::of(headers, request.extensions(), app.limits())?;
 
         let format = Format::of_request(headers);
         let buffered = match format {
@@ -111,7 +112,7 @@ impl Operations {
         let BufferedBody { bytes, share: mut body } = buffered?;
         let stamp = stamp.require(idempotency_key.as_ref())?;
         // The request timeout starts after the body has been received.
-        let deadline = deadline + received_at.elapsed();
+        let deadline = deadline + upload_began.elapsed();
 
         // A client changes its format as it learns about a node, so both have the same limit.
         let (json, values) = format.split(bytes)?;

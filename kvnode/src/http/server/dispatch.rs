@@ -27,7 +27,7 @@ use super::app::App;
 use super::audit::AuditEntry;
 use super::authorization::required_permission;
 use super::body::RequestBody;
-use super::extract::Deadline;
+use super::extract::{Deadline, TurnWait};
 use super::overload::{Overloaded, RejectionPacer, is_for_operators};
 use super::slow::{CancellableRead, RequestInfo};
 use super::stream_limits::StreamLimits;
@@ -81,7 +81,7 @@ impl HttpServer {
     /// Handles one request.
     pub async fn handle(
         &self,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
         connection: &ConnectionInfo,
     ) -> Response {
         let origins = &self.app.security.allowed_origins;
@@ -93,16 +93,23 @@ impl HttpServer {
         let wants_time = stamps::wants_time(request.headers());
         let timeout = kvapi::headers::timeout(request.headers()).ok().flatten();
 
+        let mut has_expired = false;
         // An HTTP/2 connection has one task for all of its requests.
         if self.rejections.is_flooded()
             && !is_read
             && version != Version::HTTP_2
             && !is_for_operators(request.uri().path())
         {
-            Box::pin(self.rejections.wait_for_turn(started.into())).await;
+            let wait_max = Deadline::timeout(timeout, self.app.limits());
+            match Box::pin(self.rejections.wait_for_turn(started.into(), wait_max)).await {
+                Some(waited) => {
+                    request.extensions_mut().insert(TurnWait(waited));
+                }
+                None => has_expired = true,
+            }
         }
 
-        let mut response = self.dispatch(request, connection, started).await;
+        let mut response = self.dispatch(request, connection, started, has_expired).await;
         if response.status().is_server_error()
             && response.extensions().get::<Overloaded>().is_some()
         {
@@ -149,6 +156,7 @@ impl HttpServer {
         request: Request<Incoming>,
         connection: &ConnectionInfo,
         started: Instant,
+        has_expired: bool,
     ) -> Response {
         let app = &*self.app;
         let (mut head, incoming) = request.into_parts();
@@ -157,6 +165,7 @@ impl HttpServer {
             return finish(app, response, &head.method, Operation::Other, started);
         }
         let caller = match cross_site::check(app, &head) {
+            Ok(()) if has_expired => Err(overloaded(Overload::WriteQueue).into()),
             Ok(()) if !head.method.is_safe() && stall::is_request_stale() => {
                 Err(overloaded(Overload::Stall).into())
             }

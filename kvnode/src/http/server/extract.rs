@@ -9,9 +9,9 @@ use axum::body::HttpBody;
 use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use http::Uri;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::request::Parts;
+use http::{Extensions, Uri};
 use kvapi::ProblemCode;
 use kvapi::batch::BatchOp;
 use kvapi::headers::KV_TIMEOUT_MS;
@@ -79,19 +79,35 @@ pub fn duration<'de, D: Deserializer<'de>>(text: D) -> Result<Option<Duration>, 
     })
 }
 
+/// A request extension: how long a write has waited for its turn since it arrived.
+#[derive(Clone, Copy, Debug)]
+pub struct TurnWait(pub Duration);
+
+impl TurnWait {
+    /// Returns zero for a request that has not waited.
+    pub fn of(extensions: &Extensions) -> Duration {
+        extensions.get::<Self>().map_or(Duration::ZERO, |wait| wait.0)
+    }
+}
+
 /// The time by which a request must have its response. It is based on the client's timeout or the
 /// node's request timeout, whichever is shorter.
 #[derive(Clone, Copy, Debug)]
 pub struct Deadline(pub Instant);
 
 impl Deadline {
-    /// Computes the deadline from `KV-Timeout-Ms`, starting now.
-    pub fn of(headers: &HeaderMap, limits: &ClientLimits) -> Result<Self, ApiError> {
+    /// Computes the deadline from `KV-Timeout-Ms`, starting now, less the [`TurnWait`].
+    pub fn of(
+        headers: &HeaderMap,
+        extensions: &Extensions,
+        limits: &ClientLimits,
+    ) -> Result<Self, ApiError> {
         let client_timeout = kvapi::headers::timeout(headers).map_err(|_| {
             let detail = format!("`{KV_TIMEOUT_MS}` must be a positive number of milliseconds");
             reject(ProblemCode::MalformedRequest, detail)
         })?;
-        Ok(Self(Instant::now() + Self::timeout(client_timeout, limits)))
+        let timeout = Self::timeout(client_timeout, limits);
+        Ok(Self(Instant::now() + timeout.saturating_sub(TurnWait::of(extensions))))
     }
 
     /// Returns the time that a request may take. The response must arrive before the client times out.
@@ -105,7 +121,7 @@ impl FromRequestParts<Arc<App>> for Deadline {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiError> {
-        Self::of(&parts.headers, app.limits())
+        Self::of(&parts.headers, &parts.extensions, app.limits())
     }
 }
 
@@ -246,6 +262,20 @@ mod tests {
     use kvapi::batch::BatchRequest;
 
     use super::*;
+
+    #[test]
+    fn the_wait_for_a_turn_counts_against_the_deadline() {
+        let limits = ClientLimits::default();
+        let waited = limits.request_timeout / 4;
+        let mut extensions = Extensions::new();
+        extensions.insert(TurnWait(waited));
+
+        let before = Instant::now();
+        let Deadline(deadline) = Deadline::of(&HeaderMap::new(), &extensions, &limits).unwrap();
+
+        let remaining = limits.request_timeout - waited;
+        assert!((before + remaining..=Instant::now() + remaining).contains(&deadline));
+    }
 
     #[test]
     fn errors_shorten_the_input_but_keep_what_was_expected() {

@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::problem::RETRY_AFTER_SECONDS;
 use crate::runtime::listen::is_abandoned;
@@ -83,14 +83,18 @@ impl RejectionPacer {
     }
 
     /// Lets the other ready tasks run. Only a few callers resume in each round of the scheduler.
-    pub async fn wait_for_turn(&self, received_at: Instant) {
+    /// Returns the time since `received_at`, or `None` if `timeout` has passed.
+    pub async fn wait_for_turn(&self, received_at: Instant, timeout: Duration) -> Option<Duration> {
         if let Ok(_turn) = self.turns.try_acquire() {
             yield_now().await;
         } else {
             // Releasing the turn schedules the next waiter, so another yield would only cost a poll.
-            drop(self.turns.acquire().await);
+            drop(timeout_at(received_at + timeout, self.turns.acquire()).await);
         }
-        self.turn_wait_micros.store(received_at.elapsed().as_micros() as u64, Relaxed);
+
+        let waited = received_at.elapsed();
+        self.turn_wait_micros.store(waited.as_micros() as u64, Relaxed);
+        (waited < timeout).then_some(waited)
     }
 
     /// Waits until a new connection may be served. Returns false if its client has disconnected.
@@ -191,6 +195,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_write_gets_no_turn_after_its_timeout() {
+        let _clock = TestClock::idle_time();
+        let pacer = RejectionPacer::default();
+        let timeout = Duration::from_millis(250);
+        let received_at = Instant::now();
+
+        let turn = pacer.turns.acquire().await;
+        assert_eq!(pacer.wait_for_turn(received_at, timeout).await, None);
+
+        drop(turn);
+        assert_eq!(pacer.wait_for_turn(received_at, timeout).await, None);
+
+        let waited = pacer.wait_for_turn(received_at, Duration::from_secs(3600)).await;
+        assert!(waited.unwrap() >= timeout);
+    }
+
+    #[tokio::test]
     async fn an_admitted_request_finishes_its_steps_before_a_backlog_of_new_writes() {
         const WRITES: u64 = 1000;
         const STEPS: u64 = 5;
@@ -203,7 +224,7 @@ mod tests {
             let pacer = Arc::clone(&pacer);
             let started = Arc::clone(&started);
             tokio::spawn(async move {
-                pacer.wait_for_turn(Instant::now()).await;
+                pacer.wait_for_turn(Instant::now(), Duration::from_secs(3600)).await.unwrap();
                 started.fetch_add(1, Relaxed);
             })
         };
