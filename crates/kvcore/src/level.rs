@@ -50,6 +50,8 @@ impl Level {
     pub const HOLD_BUDGET: Self = Self(19);
     /// A write can carry the time of its first attempt, and then does not take effect late.
     pub const WRITE_STAMPS: Self = Self(19);
+    /// Idempotency records are removed in buckets, and a batch's scope has the prefix before its tag.
+    pub const IDEMPOTENCY_BUCKETS: Self = Self(19);
     /// A cluster rejects clients while it is being filled, and after it was retired.
     pub const CLOSURES: Self = Self(19);
     /// Tokens can be copied and declared by their hashes, and revoked IDs are recorded.

@@ -52,6 +52,9 @@ pub struct Settings {
     pub reads_per_group_max: usize,
     /// The maximum bytes of commands that are batched into one entry.
     pub entry_bytes_max: usize,
+    /// A bucket of idempotency records is removed by a range deletion if a search finds this many of its
+    /// rows. Each range deletion slows the store's reads a little, so small buckets are removed by row.
+    pub range_deletion_rows_min: usize,
     /// Once the rows written in a turn use this much memory, the remaining committed entries wait
     /// for the next turn. Rows can be far larger than their entries: a short command may rewrite a
     /// long value, and a tiny row has a fixed overhead.
@@ -137,6 +140,7 @@ impl Default for Settings {
             proposals_per_group_max: 1024,
             reads_per_group_max: 4096,
             entry_bytes_max: 1 << 20,
+            range_deletion_rows_min: 128,
             turn_bytes_max: 16 << 20,
             turn_work_max: 2048,
             prefetch_bytes_max: 32 << 20,

@@ -5,6 +5,7 @@
 //! completed. A crash may lose a suffix of the batches written since the last completed sync, but
 //! never leaves a gap.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -155,6 +156,8 @@ pub enum WriteOp {
     },
     /// Deletes a key's record.
     DeleteRecord { partition: PartitionId, generation: Generation, key: Bytes },
+    /// Deletes the rows of a [bucket](crate::partition::Buckets).
+    DeleteRange { partition: PartitionId, generation: Generation, keys: Range<Bytes> },
     /// Stores the full applied state of group 0.
     Cluster { state: Arc<ClusterState> },
     /// Stores a delta to the stored state of group 0.

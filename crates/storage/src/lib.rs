@@ -16,6 +16,7 @@
 mod blob_tags;
 mod blobs;
 mod boot;
+mod buckets;
 mod census;
 mod checksum;
 pub mod codec;

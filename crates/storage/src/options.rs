@@ -241,6 +241,9 @@ fn data(cache: &Cache, memtables: MemtableShare) -> Result<Options, rocksdb::Err
         "sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length={}}}",
         keys::DATA_PREFIX_BYTES
     ))?;
+    // A read re-sorts the memtable's range deletions whenever there is a new one, and the removal of
+    // each large bucket of idempotency records adds one.
+    options = options.get_options_from_string("memtable_max_range_deletions=1024")?;
     memtable::configure(&mut options, memtables.one_in(4), true);
     // lz4 costs less than the reads it saves.
     options.set_compression_type(DBCompressionType::Lz4);

@@ -7,6 +7,7 @@ use kvcore::{Generation, GroupId, Level, LogIndex, codec};
 use placement::PartitionId;
 use rocksdb::ColumnFamily;
 
+use super::buckets::stored_range;
 use super::codec as stored;
 use super::data::Tier;
 use super::database::Database;
@@ -139,6 +140,10 @@ impl StoreHandle {
                 keys::data_into(&mut self.key, *partition, *generation, key);
                 self.warm.invalidate(&self.key);
                 batch.delete_cf(data, &self.key);
+            }
+            WriteOp::DeleteRange { partition, generation, keys: rows } => {
+                let range = stored_range(*partition, *generation, rows);
+                batch.delete_range_cf(data, range.from, range.to);
             }
             WriteOp::Cluster { state } => {
                 batch.put_cf(meta, keys::CLUSTER, codec::encode(&**state));

@@ -131,13 +131,18 @@ impl Database {
     /// Measures the disk of a node with these replicas.
     #[must_use]
     pub fn disk_use(&self, replicas: &[CountedReplica]) -> DiskUse {
-        let system_rows = |kind: u8| {
+        let system_rows = |kind: u8| -> u64 {
             let system = |replica: &CountedReplica| CountedReplica {
                 generation: replica.generation.system(),
                 ..*replica
             };
             replicas.iter().map(|replica| self.row_bytes(&range_of(system(replica), &[kind]))).sum()
         };
+
+        // Buckets lie within the expiry index.
+        let buckets =
+            replicas.iter().flat_map(|it| self.bucket_ranges(it.partition, it.generation));
+        let in_buckets: u64 = buckets.map(|range| self.row_bytes(&range)).sum();
 
         let total = directory_bytes(self.path());
         let replicas = self.all_table_bytes(Family::Data) + self.blob_bytes().total;
@@ -149,8 +154,8 @@ impl Database {
             replicas,
             logs: self.all_table_bytes(Family::Log) + log_blobs + wal,
             events: system_rows(EVENT),
-            idempotency: system_rows(IDEMPOTENCY),
-            expiry_index: system_rows(EXPIRY),
+            idempotency: system_rows(IDEMPOTENCY) + in_buckets,
+            expiry_index: system_rows(EXPIRY).saturating_sub(in_buckets),
         }
     }
 

@@ -103,6 +103,11 @@ impl Tables {
                     rows_of(rows, *generation).remove(key);
                 }
             }
+            WriteOp::DeleteRange { partition, generation, keys } => {
+                if let Some(rows) = self.data.get_mut(&(*partition, generation.without_system())) {
+                    rows_of(rows, *generation).retain(|key, _| !keys.contains(key));
+                }
+            }
             WriteOp::Cluster { state } => self.cluster = Some(Arc::clone(state)),
             WriteOp::ClusterChange { change } => {
                 let state = self.cluster.as_mut().expect("a full state precedes any change");

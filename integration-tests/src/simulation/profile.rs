@@ -554,6 +554,7 @@ pub fn small_limits() -> Settings {
         catch_up_bytes_max: 32 << 10,
         append_bytes_max: 4 << 10,
         entry_bytes_max: 1 << 10,
+        range_deletion_rows_min: 3,
         turn_bytes_max: 1 << 10,
         append_inflight_max: 8,
         snapshot_stall: Duration::from_secs(1),

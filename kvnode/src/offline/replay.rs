@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use backup_format::{Content, Item};
 use bytes::Bytes;
@@ -409,5 +409,10 @@ impl Records for Replay<'_> {
 
     fn delete_system(&mut self, row: Bytes) {
         self.system.insert(row, None);
+    }
+
+    fn delete_system_range(&mut self, rows: Range<Bytes>) {
+        // The stored rows can stay, because no backup has system rows.
+        self.system.retain(|row, _| !rows.contains(row));
     }
 }

@@ -4,7 +4,6 @@ use std::time::Instant;
 
 use kvcore::Rejection;
 use kvcore::partition::RecordLocation;
-use kvcore::partition::system::IdempotencyRecord;
 use kvcore::transaction::serve::{self, Replica};
 use placement::PartitionId;
 
@@ -29,17 +28,21 @@ impl LocalStore {
     ) -> Result<bool, Rejection> {
         let find = |Replica { gate, generation, .. }: Replica| async move {
             let clock_ms = gate.clock_ms(clock::now());
-            for row in location.rows() {
-                let Some(value) = self.read_row(partition, generation.system(), &row).await? else {
-                    continue;
-                };
-                let record = IdempotencyRecord::decode(&value)
-                    .map_err(|error| Rejection::Storage { reason: error.to_string() })?;
-                if record.until_ms > clock_ms {
-                    return Ok(true);
+            let point = self.database.read_point();
+            let location = location.clone();
+            let search =
+                move || point.has_idempotency_record((partition, generation), &location, clock_ms);
+            let read = async {
+                let _permit = self.disk_read_permit(self.value_bytes_max).await;
+                tokio::task::spawn_blocking(search).await
+            };
+
+            match self.unless_reads_hang(partition, read).await? {
+                Ok(found) => {
+                    found.map_err(|error| self.read_failed(partition, Some(generation), &error))
                 }
+                Err(interrupted) => Err(Rejection::Storage { reason: interrupted.to_string() }),
             }
-            Ok(false)
         };
         serve::as_leader(self, (partition, None), 0, deadline, find).await
     }

@@ -70,6 +70,7 @@ pub(crate) fn check_command(
         Command::Expire { .. }
         | Command::Tick
         | Command::RaiseVersions { .. }
+        | Command::UseBuckets
         | Command::KeepEvents { .. }
         | Command::StopRecording
         | Command::TrimEvents

@@ -46,7 +46,8 @@ impl Router {
         options: RequestOptions,
     ) -> Result<bool, RequestError> {
         let view = self.view().ok_or(RequestError::NotInitialised)?;
-        let record = request.record_location(operation, |key| view.ring.partition_of(key));
+        let level = view.state.level;
+        let record = request.record_location(operation, level, |key| view.ring.partition_of(key));
         let Some((partition, location)) = record else { return Ok(false) };
 
         let message = PeerRequest::FindRecord { partition, location };

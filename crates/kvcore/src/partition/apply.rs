@@ -1,19 +1,18 @@
 //! Applies commands. The result is deterministic, so replicas that apply the same log have the same
 //! state.
 
-use placement::key_tag;
-
 use super::closure::Closure;
 use super::command::{Command, RestoredRecord};
 use super::events::{self, Change};
-use super::execute::{execute, execute_batch, expire, store};
+use super::execute::{execute, expire, store};
+use super::idempotency::{apply_batch, apply_write};
 use super::outcome::WriteOutcome;
 use super::record::Record;
 use super::rows::Records;
 use super::staged::Staged;
 use super::state::PartitionState;
-use super::write::{Action, IdempotencyError, Lifetime, StoredResult, Write, WriteResult};
-use super::{idempotency, lost_versions, transaction};
+use super::write::{Action, IdempotencyError, Lifetime, Write, WriteResult};
+use super::{lost_versions, transaction};
 use crate::ids::{COUNTER_MAX, Version};
 
 /// Applies one command.
@@ -108,22 +107,7 @@ fn apply_command<R: Records>(
             Ok(WriteOutcome::Compared { differ, verdict })
         }
         Command::Write(write) => apply_write(state, records, write),
-        Command::Batch(writes) => {
-            let row = match writes.first() {
-                Some(Write { key, idempotency_key: Some(idempotency_key), .. }) => {
-                    // A batch is identified by the tag of its keys, so the order of its writes does
-                    // not affect the row.
-                    Some(idempotency::row_of_batch(
-                        state,
-                        records,
-                        key_tag(key).unwrap_or(key),
-                        idempotency_key,
-                    )?)
-                }
-                _ => None,
-            };
-            idempotency::apply(state, records, (row, writes), execute_batch)
-        }
+        Command::Batch(writes) => apply_batch(state, records, writes),
         Command::Series(writes) | Command::Bypass(writes) => {
             // Each write may rewrite a large value, so stage the writes and store only the final
             // value.
@@ -148,6 +132,10 @@ fn apply_command<R: Records>(
             Ok(WriteOutcome::Expired)
         }
         Command::Tick => Ok(WriteOutcome::Ticked),
+        Command::UseBuckets => {
+            state.buckets.get_or_insert_default();
+            Ok(WriteOutcome::Ticked)
+        }
         Command::RaiseVersions { above } => {
             lost_versions::skip(state, records, above);
             Ok(WriteOutcome::Ticked)
@@ -242,21 +230,5 @@ fn apply_plain<R: Records>(
         WriteResult::Deleted(version) => WriteOutcome::Deleted(version),
         WriteResult::ConditionFailed(current) => WriteOutcome::ConditionFailed(current),
         other => unreachable!("a put or delete cannot result in {other:?}"),
-    })
-}
-
-/// Applies one write, unless its idempotency key shows that it is a retry.
-fn apply_write<R: Records>(
-    state: &mut PartitionState,
-    records: &mut R,
-    write: Write,
-) -> Result<WriteOutcome, R::Error> {
-    let row = write
-        .idempotency_key
-        .as_ref()
-        .map(|idempotency_key| idempotency::row(state, records, &write.key, idempotency_key));
-    idempotency::apply(state, records, (row.transpose()?, vec![write]), |state, records, writes| {
-        let write = writes.into_iter().next().expect("there is exactly one write");
-        execute(state, records, write).map(StoredResult::Single)
     })
 }

@@ -98,6 +98,9 @@ pub enum Command {
     Bypass(Vec<Write>),
     /// Skips the versions of writes that the partition may have lost. Since feature level 19.
     RaiseVersions { above: Version },
+    /// Stores all later idempotency records in buckets, and adds the prefix before the tag to the scope
+    /// of batches and transactions. Since feature level 19.
+    UseBuckets,
 }
 
 /// A record from a backup.
@@ -133,6 +136,7 @@ impl Command {
             | Self::Expire { .. }
             | Self::Tick
             | Self::RaiseVersions { .. }
+            | Self::UseBuckets
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -173,6 +177,7 @@ impl Command {
             | Self::Expire { .. }
             | Self::Tick
             | Self::RaiseVersions { .. }
+            | Self::UseBuckets
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -196,6 +201,11 @@ impl Command {
         };
         let of_writes = self.writes().iter().flat_map(|write| &write.idempotency_key);
         of_writes.chain(of_commit.map(|request| &request.key))
+    }
+
+    /// Returns whether applying the command can store an idempotency record.
+    pub(crate) fn has_idempotency_key(&self) -> bool {
+        self.idempotency_keys().next().is_some()
     }
 
     /// Returns whether the command is safe to retry.
@@ -239,6 +249,7 @@ impl Command {
             | Self::Expire { .. }
             | Self::Tick
             | Self::RaiseVersions { .. }
+            | Self::UseBuckets
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -271,6 +282,7 @@ impl Command {
             | Self::Expire { .. }
             | Self::Tick
             | Self::RaiseVersions { .. }
+            | Self::UseBuckets
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -340,6 +352,7 @@ impl Command {
             Self::Series(_) => Level::WRITE_SERIES,
             Self::StopRecording => Level::LONG_RECORDING,
             Self::RaiseVersions { .. } => Level::RAISED_VERSIONS,
+            Self::UseBuckets => Level::IDEMPOTENCY_BUCKETS,
         }
     }
 }

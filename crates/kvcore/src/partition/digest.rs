@@ -102,6 +102,9 @@ fn feed_state(hasher: &mut Xxh3, state: &PartitionState) {
     if let Some(closure) = &state.closure {
         hasher.update(&codec::encode(closure));
     }
+    if let Some(buckets) = &state.buckets {
+        hasher.update(&codec::encode(buckets));
+    }
 }
 
 /// The number of sub-ranges with their own checksums: enough to locate a difference, and few enough

@@ -12,7 +12,7 @@ use super::staged::Staged;
 use super::state::PartitionState;
 use super::system::{Expiration, ExpiryTarget};
 use super::write::{Action, Lifetime, StoredResult, Write, WriteResult};
-use super::{idempotency, transaction};
+use super::{idempotency_rows, transaction};
 use crate::ids::Version;
 
 /// Executes one write, ignoring its idempotency key.
@@ -284,7 +284,17 @@ pub(super) fn expire<R: Records>(
             if let Some(idempotency_record) =
                 records.idempotency_record(&idempotency_row)?.filter(|it| it.until_ms == at_ms)
             {
-                idempotency::remove(state, records, idempotency_row, &idempotency_record);
+                idempotency_rows::remove(state, records, idempotency_row, &idempotency_record);
+            } else {
+                records.delete_system(row);
+            }
+        }
+        ExpiryTarget::Bucket => idempotency_rows::remove_bucket(state, records, at_ms),
+        ExpiryTarget::BucketRecord(_) => {
+            if state.has_bucket(at_ms)
+                && let Some(idempotency_record) = records.idempotency_record(&row)?
+            {
+                idempotency_rows::remove(state, records, row, &idempotency_record);
             } else {
                 records.delete_system(row);
             }

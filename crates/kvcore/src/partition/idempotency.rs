@@ -4,23 +4,20 @@
 //! The partition stores the write's result in an idempotency record for the duration of the retry
 //! window. A retry changes nothing and returns the stored result, even after a leader change.
 
-use bytes::Bytes;
-use placement::key_tag;
-use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::condition::Condition;
-use super::execute::execute_batch_write;
+use super::execute::{execute, execute_batch, execute_batch_write};
+use super::idempotency_rows::{RecordName, tag_of};
 use super::limits::Limits;
 use super::outcome::WriteOutcome;
 use super::packed::{self, KEPT_BYTES_MAX, PackedResults};
 use super::rows::Records;
 use super::state::PartitionState;
-use super::system::{
-    Expiration, ExpiryTarget, IdempotencyRecord, idempotency_row, idempotency_rows,
-};
+use super::system::IdempotencyRecord;
 use super::write::{Action, IdempotencyError, IdempotencyKey, StoredResult, Write, WriteResult};
 use crate::codec;
+use crate::level::Level;
 
 /// The maximum [weight](IdempotencyRecord::weight) of a partition's records, which are never evicted
 /// early.
@@ -35,64 +32,66 @@ impl PartitionState {
     /// Returns the weight of the idempotency records, relative to the weight at which rejections begin.
     #[must_use]
     pub fn idempotency_usage(&self) -> f64 {
-        self.idempotency_records as f64 / BATCHES_MAX as f64
+        self.limited_weight() as f64 / BATCHES_MAX as f64
+    }
+
+    /// Returns the weight that counts toward the limits. A bucket keeps its records for up to two
+    /// windows, so they count half.
+    fn limited_weight(&self) -> u64 {
+        let in_buckets = self.buckets.as_ref().map_or(0, |it| it.weight_after(self.clock_ms));
+        self.indexed_weight() + in_buckets.div_ceil(2)
     }
 }
 
-/// Identifies the idempotency record that a request has stored, if an earlier attempt was executed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecordLocation {
-    /// The key of a single write, or the tag of a batch or a transaction.
-    scope: Bytes,
-    key: IdempotencyKey,
-}
-
-impl RecordLocation {
-    /// Locates the record of a single write, also within a series.
-    #[must_use]
-    pub fn of_write(write: &Write) -> Option<Self> {
-        Some(Self { scope: write.key.clone(), key: write.idempotency_key.clone()? })
-    }
-
-    /// Locates the record of an atomic batch by its first key, or of a transaction by the lowest key in
-    /// its home.
-    #[must_use]
-    pub fn of_batch(key: &Bytes, idempotency_key: IdempotencyKey) -> Self {
-        Self { scope: key.slice_ref(key_tag(key).unwrap_or(key)), key: idempotency_key }
-    }
-
-    /// Returns the system rows that can hold the record.
-    pub fn rows(&self) -> impl Iterator<Item = Bytes> + use<> {
-        let (own, others) = possible_rows(&self.scope, &self.key);
-        std::iter::once(own).chain(others)
-    }
-}
-
-/// Executes the writes with `execute`, unless they are a retry. `row` is the key of their
-/// idempotency record.
-pub(super) fn apply<R: Records>(
+/// Applies one write, unless its idempotency key shows that it is a retry.
+pub(super) fn apply_write<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
-    (row, writes): (Option<Bytes>, Vec<Write>),
-    execute: impl FnOnce(&mut PartitionState, &mut R, Vec<Write>) -> Result<StoredResult, R::Error>,
+    mut write: Write,
 ) -> Result<WriteOutcome, R::Error> {
-    let idempotency_key = writes.first().and_then(|first| first.idempotency_key.as_ref());
-    let (Some(row), Some(idempotency_key)) = (row, idempotency_key) else {
-        let stored_result = execute(state, records, writes)?;
+    let Some(key) = write.idempotency_key.take() else {
+        let stored_result = StoredResult::Single(execute(state, records, write)?);
         return Ok(WriteOutcome::Completed { stored_result, is_replay: false });
     };
-    let fingerprint = fingerprint(&writes);
-    let until_ms = idempotency_key.record_until_ms(state.clock_ms);
-    let is_packed = idempotency_key.is_packed;
-    match look_up(state, records, &row, idempotency_key, fingerprint)? {
+
+    let name = RecordName::of_write(&write, &key);
+    apply_once(state, records, &name, [write], |state, records, [write]| {
+        execute(state, records, write).map(StoredResult::Single)
+    })
+}
+
+/// Applies an atomic batch, unless the idempotency key of its first write shows that it is a retry.
+pub(super) fn apply_batch<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    mut writes: Vec<Write>,
+) -> Result<WriteOutcome, R::Error> {
+    let Some(key) = writes.first_mut().and_then(|first| first.idempotency_key.take()) else {
+        let stored_result = execute_batch(state, records, writes)?;
+        return Ok(WriteOutcome::Completed { stored_result, is_replay: false });
+    };
+
+    let name = RecordName::of_batch(&writes, &tag_of(&writes[0].key), &key);
+    apply_once(state, records, &name, writes, execute_batch)
+}
+
+fn apply_once<R: Records, W: AsRef<[Write]>>(
+    state: &mut PartitionState,
+    records: &mut R,
+    name: &RecordName<'_>,
+    writes: W,
+    execute: impl FnOnce(&mut PartitionState, &mut R, W) -> Result<StoredResult, R::Error>,
+) -> Result<WriteOutcome, R::Error> {
+    let fingerprint = fingerprint(writes.as_ref());
+    match look_up(state, records, name, fingerprint)? {
         Err(error) => Ok(WriteOutcome::Rejected(error)),
         Ok(Some(stored_result)) => {
-            let stored_result = read_again(state, records, stored_result, &writes)?;
+            let stored_result = read_again(state, records, stored_result, writes.as_ref())?;
             Ok(WriteOutcome::Completed { stored_result, is_replay: true })
         }
         Ok(None) => {
             let stored_result = execute(state, records, writes)?;
-            store(state, records, row, (fingerprint, until_ms, is_packed), &stored_result);
+            store(state, records, name, fingerprint, &stored_result);
             Ok(WriteOutcome::Completed { stored_result, is_replay: false })
         }
     }
@@ -102,160 +101,64 @@ pub(super) fn apply<R: Records>(
 pub(super) fn look_up<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
-    row: &Bytes,
-    idempotency_key: &IdempotencyKey,
+    name: &RecordName<'_>,
     fingerprint: u64,
 ) -> Result<Result<Option<StoredResult>, IdempotencyError>, R::Error> {
+    let idempotency_key = name.key;
     let IdempotencyKey { received_ms, window_ms, valid_until_ms, .. } = *idempotency_key;
     if valid_until_ms.is_none() && received_ms.saturating_add(window_ms) <= state.clock_ms {
         return Ok(Err(IdempotencyError::WindowExpired));
     }
-    if let Some(record) = records.idempotency_record(row)? {
-        if record.until_ms <= state.clock_ms {
-            remove(state, records, row.clone(), &record);
-        } else if record.fingerprint == fingerprint {
-            let record = extend(records, row, record, valid_until_ms.unwrap_or(0));
-            return Ok(Ok(Some(record.into_replay())));
-        } else {
+
+    if let Some(found) = name.find(state, records, fingerprint)? {
+        if found.record.fingerprint != fingerprint {
             return Ok(Err(IdempotencyError::KeyReused));
         }
+        let record = name.extend(state, records, found, valid_until_ms.unwrap_or(0));
+        return Ok(Ok(Some(record.into_replay())));
     }
+
     if valid_until_ms.is_some_and(|until_ms| until_ms <= state.clock_ms) {
         return Ok(Err(IdempotencyError::WindowExpired));
     }
     let weight_max = if idempotency_key.is_packed { BATCHES_MAX } else { IDEMPOTENCY_RECORDS_MAX };
-    let is_full = state.idempotency_records >= weight_max;
+    let is_full = state.limited_weight() >= weight_max;
     Ok(if is_full { Err(IdempotencyError::Full) } else { Ok(None) })
 }
 
-/// Keeps a record until at least `until_ms`. A caller can repeat a write with a later stamp, whose other
-/// attempts may still be in flight after the replay.
-fn extend<R: Records>(
-    records: &mut R,
-    row: &Bytes,
-    record: IdempotencyRecord,
-    until_ms: u64,
-) -> IdempotencyRecord {
-    if until_ms <= record.until_ms {
-        return record;
-    }
-    let index_row =
-        |at_ms| Expiration { at_ms, target: ExpiryTarget::IdempotencyRecord(row.clone()) }.row();
-    records.delete_system(index_row(record.until_ms));
-    records.put_system(index_row(until_ms), Bytes::new());
-
-    let record = IdempotencyRecord { until_ms, ..record };
-    records.put_system(row.clone(), record.encode());
-    record
-}
-
-/// Stores an idempotency record and its expiry index row.
+/// Stores the result of a request that [`look_up`] has admitted.
 pub(super) fn store<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
-    row: Bytes,
-    (fingerprint, until_ms, is_packed): (u64, u64, bool),
+    name: &RecordName<'_>,
+    fingerprint: u64,
     stored_result: &StoredResult,
 ) {
-    let (stored_result, packed) = if is_packed && let StoredResult::Batch(results) = stored_result {
+    let (stored_result, packed) = if name.key.is_packed
+        && let StoredResult::Batch(results) = stored_result
+    {
         let mut results = results.clone();
-        let keeps_values = state.idempotency_records < VALUES_MAX;
+        let keeps_values = state.limited_weight() < VALUES_MAX;
         packed::omit_values(&mut results, if keeps_values { KEPT_BYTES_MAX } else { 0 });
         (StoredResult::Batch(Vec::new()), Some(PackedResults::new(results)))
     } else {
         (without_values(stored_result), None)
     };
-    let record = IdempotencyRecord { fingerprint, until_ms, stored_result, packed };
-    state.idempotency_records += record.weight();
-    let expiration =
-        Expiration { at_ms: until_ms, target: ExpiryTarget::IdempotencyRecord(row.clone()) };
-    records.put_system(expiration.row(), Bytes::new());
-    records.put_system(row, record.encode());
-}
 
-/// Returns the row key of a write's idempotency record, whether or not the record exists.
-pub(super) fn row<R: Records>(
-    state: &PartitionState,
-    records: &R,
-    key: &[u8],
-    idempotency_key: &IdempotencyKey,
-) -> Result<Bytes, R::Error> {
-    let has_record = |row: &Bytes| {
-        Ok(records.idempotency_record(row)?.is_some_and(|record| record.until_ms > state.clock_ms))
-    };
-
-    let (own, others) = possible_rows(key, idempotency_key);
-    for other in others {
-        if has_record(&other)? && !has_record(&own)? {
-            return Ok(other);
-        }
-    }
-    Ok(own)
-}
-
-/// Returns the row key for a new record, and the others under which an earlier attempt may have
-/// stored its record. The idempotency key as it was sent comes first, because below level 12 the two
-/// spellings may have recorded different writes.
-pub(super) fn possible_rows(
-    key: &[u8],
-    idempotency_key: &IdempotencyKey,
-) -> (Bytes, impl Iterator<Item = Bytes> + use<>) {
-    let (own, other_form) = idempotency_rows(key, idempotency_key);
-
-    let respelled = idempotency_key.other_spelling().map(|other| idempotency_rows(key, &other));
-    let (respelled, respelled_other_form) = respelled.unzip();
-
-    (own, [other_form, respelled, respelled_other_form.flatten()].into_iter().flatten())
-}
-
-/// Returns the row key of an atomic batch's idempotency record, whether or not the record exists.
-///
-/// Nodes below feature level 4 use position 0 for a batch, so it shares a row with a single write
-/// to the key that equals its tag. A retry may arrive through a node that uses the other position,
-/// so both rows are checked.
-pub(super) fn row_of_batch<R: Records>(
-    state: &PartitionState,
-    records: &R,
-    tag: &[u8],
-    idempotency_key: &IdempotencyKey,
-) -> Result<Bytes, R::Error> {
-    let other_row = other_row_of_batch(tag, idempotency_key);
-    let has_other_record = records.idempotency_record(&other_row)?.is_some_and(|record| {
-        record.until_ms > state.clock_ms && !matches!(record.stored_result, StoredResult::Single(_))
-    });
-    if has_other_record { Ok(other_row) } else { row(state, records, tag, idempotency_key) }
-}
-
-/// Returns the batch's row key under the other position: 0 instead of `WHOLE_BATCH`, or the
-/// reverse.
-pub(super) fn other_row_of_batch(tag: &[u8], idempotency_key: &IdempotencyKey) -> Bytes {
-    let position = if idempotency_key.position == IdempotencyKey::WHOLE_BATCH {
-        0
-    } else {
-        IdempotencyKey::WHOLE_BATCH
-    };
-    idempotency_row(tag, &IdempotencyKey { position, ..idempotency_key.clone() })
-}
-
-/// Removes an idempotency record and its expiry index row.
-pub(super) fn remove<R: Records>(
-    state: &mut PartitionState,
-    records: &mut R,
-    row: Bytes,
-    record: &IdempotencyRecord,
-) {
-    state.idempotency_records = state.idempotency_records.saturating_sub(record.weight());
-    let expiration =
-        Expiration { at_ms: record.until_ms, target: ExpiryTarget::IdempotencyRecord(row.clone()) };
-    records.delete_system(expiration.row());
-    records.delete_system(row);
+    let until_ms = name.key.record_until_ms(state.clock_ms);
+    name.insert(
+        state,
+        records,
+        &IdempotencyRecord { fingerprint, until_ms, stored_result, packed },
+    );
 }
 
 /// Hashes the keys, actions and conditions of the writes, to detect an idempotency key that is
 /// reused for a different request.
 pub(crate) fn fingerprint(writes: &[Write]) -> u64 {
     let parts: Vec<_> = writes.iter().map(|it| (&it.key, &it.action, &it.condition)).collect();
-    xxh3_64(&codec::encode(&parts))
+    let bytes_expected = writes.iter().map(Write::size).sum();
+    xxh3_64(&codec::encode_from(Level::INITIAL, &parts, bytes_expected))
 }
 
 /// Strips the values that were read, which only packed results keep.

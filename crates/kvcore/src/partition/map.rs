@@ -1,6 +1,7 @@
 //! An in-memory implementation of a partition's rows.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -92,5 +93,9 @@ impl Records for RecordMap {
 
     fn delete_system(&mut self, row: Bytes) {
         self.system.remove(&row);
+    }
+
+    fn delete_system_range(&mut self, rows: Range<Bytes>) {
+        self.system.retain(|row, _| !rows.contains(row));
     }
 }

@@ -6,6 +6,7 @@
 
 mod apply;
 mod bounds;
+mod buckets;
 mod change_cursor;
 mod clock;
 mod closure;
@@ -17,6 +18,7 @@ mod event_budget;
 mod events;
 mod execute;
 mod idempotency;
+mod idempotency_rows;
 mod limits;
 mod lost_versions;
 mod map;
@@ -37,6 +39,7 @@ mod write;
 
 pub use apply::apply;
 pub use bounds::{Bound, Bounds};
+pub use buckets::Buckets;
 pub use change_cursor::{ChangeCursor, Continuity};
 pub use clock::{ClockOffset, EntryTime, TimeBase};
 pub use closure::{Closure, MARKER_KEYS};
@@ -47,8 +50,9 @@ pub use digest::{
 };
 pub use entry::EntryPayload;
 pub use events::{Change, EVENTS_MAX, EventAvailability, Events, KeyEvent};
-pub use idempotency::RecordLocation;
 pub(crate) use idempotency::fingerprint;
+pub use idempotency_rows::RecordLocation;
+pub(crate) use idempotency_rows::{batch_scope, tag_of};
 pub use limits::Limits;
 pub(crate) use lost_versions::KnownHistory;
 pub use map::RecordMap;

@@ -4,17 +4,16 @@
 //! it misses is fetched when `apply` needs it.
 
 use bytes::Bytes;
-use placement::key_tag;
 
 use super::command::Command;
 use super::condition::Condition;
 use super::execute::parse_number;
-use super::idempotency;
+use super::idempotency_rows::{Layout, RecordName, tag_of};
 use super::record::{Record, RecordHead};
 use super::state::PartitionState;
 use super::system::{Expiration, ExpiryTarget};
 use super::transaction::{Decision, Intent, Lock, LockMask, TransactionCommand};
-use super::write::{Action, IdempotencyKey, Lifetime, Write};
+use super::write::{Action, Lifetime, Write};
 
 /// A record up to this size is kept whole for an increment.
 const SHORT_RECORD_BYTES: usize = 128;
@@ -77,6 +76,7 @@ pub struct Forecast {
     keeps_events: bool,
     /// The keys that may be locked. Every command on such a key reads its lock.
     locks: LockMask,
+    layout: Layout,
 }
 
 impl Forecast {
@@ -88,6 +88,7 @@ impl Forecast {
             has_expiring: state.expiring > 0,
             keeps_events: state.events.are_kept(),
             locks: state.transactions.locks,
+            layout: Layout::of(state),
         }
     }
 
@@ -113,18 +114,24 @@ impl Forecast {
                 if let Some(Write { key, idempotency_key: Some(idempotency_key), .. }) =
                     writes.first()
                 {
-                    self.batch_records(key_tag(key).unwrap_or(key), idempotency_key);
+                    self.idempotency_record(&RecordName::of_batch(
+                        writes,
+                        &tag_of(key),
+                        idempotency_key,
+                    ));
                 }
                 writes.iter().for_each(|write| self.write(write));
             }
             Command::Expire { due } => {
-                for Expiration { target, .. } in due.iter().filter_map(Expiration::parse) {
-                    match target {
+                for expiration in due.iter().filter_map(Expiration::parse) {
+                    match &expiration.target {
                         ExpiryTarget::Record(key) => {
-                            self.lock(&key);
-                            self.record(&key, Need::Head);
+                            self.lock(key);
+                            self.record(key, Need::Head);
                         }
-                        ExpiryTarget::IdempotencyRecord(row) => self.system(row),
+                        ExpiryTarget::IdempotencyRecord(row) => self.system(row.clone()),
+                        ExpiryTarget::BucketRecord(_) => self.system(expiration.row()),
+                        ExpiryTarget::Bucket => {}
                     }
                 }
             }
@@ -141,6 +148,7 @@ impl Forecast {
             | Command::RecordComparison { .. }
             | Command::Tick
             | Command::RaiseVersions { .. }
+            | Command::UseBuckets
             | Command::TrimEvents
             | Command::StopRecording
             | Command::SetClosure(_)
@@ -163,8 +171,9 @@ impl Forecast {
             }
             TransactionCommand::Commit(commit) => {
                 self.system(Decision::row(commit.id));
-                if let Some(idempotency) = &commit.idempotency {
-                    self.batch_records(&idempotency.scope, &idempotency.key);
+                if let Some(request) = &commit.idempotency {
+                    let name = RecordName::of_batch(&commit.writes, &request.scope, &request.key);
+                    self.idempotency_record(&name);
                 }
             }
             TransactionCommand::Resolve { id, .. } | TransactionCommand::Renew { id, .. } => {
@@ -187,22 +196,15 @@ impl Forecast {
         }
     }
 
-    fn batch_records(&mut self, tag: &[u8], idempotency_key: &IdempotencyKey) {
-        self.system(idempotency::other_row_of_batch(tag, idempotency_key));
-        self.idempotency_records(tag, idempotency_key);
-    }
-
     fn single(&mut self, write: &Write) {
         if let Some(idempotency_key) = &write.idempotency_key {
-            self.idempotency_records(&write.key, idempotency_key);
+            self.idempotency_record(&RecordName::of_write(write, idempotency_key));
         }
         self.write(write);
     }
 
-    fn idempotency_records(&mut self, key: &[u8], idempotency_key: &IdempotencyKey) {
-        let (own, others) = idempotency::possible_rows(key, idempotency_key);
-        self.system(own);
-        others.for_each(|row| self.system(row));
+    fn idempotency_record(&mut self, name: &RecordName<'_>) {
+        name.rows(self.layout).into_iter().for_each(|row| self.system(row));
     }
 
     fn write(&mut self, Write { key, action, condition, .. }: &Write) {

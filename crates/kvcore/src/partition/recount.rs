@@ -1,8 +1,11 @@
 //! Makes a partition's metadata match its rows again, after an operator has discarded unreadable rows.
 
+use super::buckets::Buckets;
 use super::record::RecordHead;
 use super::state::PartitionState;
-use super::system::{DECISION, EVENT, IDEMPOTENCY, IdempotencyRecord, LOCK};
+use super::system::{
+    BucketEntry, DECISION, EVENT, IDEMPOTENCY, IdempotencyRecord, LOCK, bucket_end_ms,
+};
 use crate::ids::Version;
 
 /// A discard skips this many versions. A power failure can undo the apply of acknowledged entries. If they
@@ -20,7 +23,8 @@ pub(crate) struct Recount {
 impl Recount {
     /// `loses` returns whether any system row in a half-open range is lost.
     pub fn new(state: PartitionState, loses: impl Fn(&[u8], &[u8]) -> bool) -> Self {
-        let state = PartitionState { expiring: 0, idempotency_records: 0, ..state };
+        let buckets = state.buckets.map(|_| Buckets::default());
+        let state = PartitionState { expiring: 0, idempotency_records: 0, buckets, ..state };
         Self { state, drops_transactions: loses(&[LOCK], &[DECISION + 1]) }
     }
 
@@ -32,16 +36,32 @@ impl Recount {
             return true;
         }
 
+        if let Some(end_ms) = bucket_end_ms(key) {
+            return self.admit_to_bucket(end_ms, key, weight_of(value));
+        }
+
         match key.first() {
             Some(&IDEMPOTENCY) => {
-                let weight = IdempotencyRecord::decode(value).map_or(0, |record| record.weight());
-                self.state.idempotency_records += weight;
+                self.state.idempotency_records += weight_of(value);
                 true
             }
             Some(&EVENT) => false,
             Some(LOCK..=DECISION) => !self.drops_transactions,
             Some(_) | None => true,
         }
+    }
+
+    fn admit_to_bucket(&mut self, end_ms: u64, row: &[u8], weight: u64) -> bool {
+        let (Some(buckets), Some(text)) = (&mut self.state.buckets, BucketEntry::text_of(row))
+        else {
+            return false;
+        };
+
+        let stays = buckets.add_to(end_ms, text, weight);
+        if stays {
+            self.state.idempotency_records += weight;
+        }
+        stays
     }
 
     pub fn finish(self) -> PartitionState {
@@ -56,4 +76,8 @@ impl Recount {
         state.events.restart_after(state.version);
         state
     }
+}
+
+fn weight_of(record: &[u8]) -> u64 {
+    IdempotencyRecord::decode(record).map_or(0, |record| record.weight())
 }

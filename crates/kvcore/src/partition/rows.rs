@@ -1,5 +1,7 @@
 //! The interface through which commands read and write a partition's rows.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
@@ -44,6 +46,10 @@ pub trait Records {
 
     /// Deletes a system row.
     fn delete_system(&mut self, row: Bytes);
+
+    /// Deletes a range of system rows. No later command may read or store a row in that range, so the
+    /// deletion need not be visible before the batch is written.
+    fn delete_system_range(&mut self, rows: Range<Bytes>);
 
     /// Returns the faults that a test injects.
     fn faults(&self) -> Faults {

@@ -1,6 +1,7 @@
 //! Stages changes so that they take effect atomically.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -15,11 +16,12 @@ pub(super) struct Staged<'a, R> {
     base: &'a mut R,
     records: BTreeMap<Bytes, Option<Record>>,
     system: BTreeMap<Bytes, Option<Bytes>>,
+    deleted_ranges: Vec<Range<Bytes>>,
 }
 
 impl<'a, R: Records> Staged<'a, R> {
     pub fn new(base: &'a mut R) -> Self {
-        Self { base, records: BTreeMap::new(), system: BTreeMap::new() }
+        Self { base, records: BTreeMap::new(), system: BTreeMap::new(), deleted_ranges: Vec::new() }
     }
 
     /// Writes the changes to the underlying records.
@@ -35,6 +37,9 @@ impl<'a, R: Records> Staged<'a, R> {
                 Some(value) => self.base.put_system(row, value),
                 None => self.base.delete_system(row),
             }
+        }
+        for rows in self.deleted_ranges {
+            self.base.delete_system_range(rows);
         }
     }
 }
@@ -86,6 +91,10 @@ impl<R: Records> Records for Staged<'_, R> {
 
     fn delete_system(&mut self, row: Bytes) {
         self.system.insert(row, None);
+    }
+
+    fn delete_system_range(&mut self, rows: Range<Bytes>) {
+        self.deleted_ranges.push(rows);
     }
 
     fn faults(&self) -> Faults {

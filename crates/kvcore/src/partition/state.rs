@@ -2,9 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::buckets::Buckets;
 use super::clock::{ClockOffset, EntryTime, TimeBase};
 use super::closure::Closure;
 use super::events::Events;
+use super::system::bucket_end_ms;
 use super::transaction::TransactionState;
 use super::verdict::RangeSet;
 use crate::clocks::JITTER_MS;
@@ -52,6 +54,9 @@ pub struct PartitionState {
     /// Present while the partition rejects clients' reads and writes.
     #[serde(with = "Since::<19>")]
     pub closure: Option<Closure>,
+    /// Present once the partition stores its idempotency records in buckets.
+    #[serde(with = "Since::<19>")]
+    pub buckets: Option<Buckets>,
 }
 
 impl PartitionState {
@@ -95,6 +100,22 @@ impl PartitionState {
     #[must_use]
     pub fn has_expiring_rows(&self) -> bool {
         self.expiring > 0 || self.idempotency_records > 0
+    }
+
+    /// Returns whether a system row belongs to a bucket that has been removed.
+    #[must_use]
+    pub fn is_in_removed_bucket(&self, row: &[u8]) -> bool {
+        bucket_end_ms(row).is_some_and(|end_ms| end_ms <= self.clock_ms && !self.has_bucket(end_ms))
+    }
+
+    pub(super) fn has_bucket(&self, end_ms: u64) -> bool {
+        self.buckets.iter().flat_map(Buckets::ends_ms).any(|listed_ms| listed_ms == end_ms)
+    }
+
+    /// Returns the weight of the idempotency records that are in no bucket.
+    pub(super) fn indexed_weight(&self) -> u64 {
+        let in_buckets = self.buckets.as_ref().map_or(0, |buckets| buckets.weight_after(0));
+        self.idempotency_records.saturating_sub(in_buckets)
     }
 
     /// Returns whether anything would end early if the partition's time jumped forward.

@@ -7,14 +7,18 @@
 //! * `1 | expiry, Unix ms (8) | 0 | key`: the expiry of a record. Each expiring record has exactly
 //!   one such row, unless it has expired while it is locked.
 //! * `1 | expiry, Unix ms (8) | idempotency row`: the expiry of an idempotency record.
+//! * `1 | bucket's end, Unix ms (8) | 7 | idempotency key length (1) | idempotency key | position (4) |
+//!   is hashed (1) | scope or its SHA-256`: an idempotency record in a bucket. Since feature level 19.
 //! * `2 | idempotency key length (1) | idempotency key | position in the batch (4) | key`: an
-//!   idempotency record. An atomic batch uses the shared tag of its keys as the key.
+//!   indexed idempotency record. An atomic batch uses its scope as the key.
 //! * `2 | 0 | idempotency key length (1) | idempotency key | position (4) | SHA-256 of the key`: the
 //!   same for a key that is longer than its hash. Since feature level 17.
 //! * `3 | version (8)`: an event. The value is the kind of change (1), followed by the key.
 //! * `4 | key`: a lock.
 //! * `5 | transaction ID (16)`: an intent.
 //! * `6 | transaction ID (16)`: a decision.
+
+use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
@@ -31,6 +35,9 @@ pub(super) const LOCK: u8 = 4;
 pub(super) const INTENT: u8 = 5;
 pub(super) const DECISION: u8 = 6;
 const OF_RECORD: u8 = 0;
+const OF_BUCKET: u8 = 7;
+/// The length of the prefix that the rows of a bucket share.
+pub const BUCKET_PREFIX_BYTES: usize = 10;
 /// Takes the place of the length, because no idempotency key is empty.
 const HASHED: u8 = 0;
 /// The approximate size of a single write's idempotency record on disk.
@@ -95,15 +102,21 @@ pub enum ExpiryTarget {
     Record(Bytes),
     /// The idempotency record with this row key.
     IdempotencyRecord(Bytes),
+    /// All rows of the bucket that ends then. This row is never stored: only a command lists it.
+    Bucket,
+    /// The row itself, which is an idempotency record in a bucket. Holds its [`BucketEntry`].
+    BucketRecord(Bytes),
 }
 
 impl Expiration {
     /// Encodes the row key.
     #[must_use]
     pub fn row(&self) -> Bytes {
-        let (tag, rest): (&[u8], _) = match &self.target {
-            ExpiryTarget::Record(key) => (&[OF_RECORD], key),
-            ExpiryTarget::IdempotencyRecord(row) => (&[], row),
+        let (tag, rest): (&[u8], &[u8]) = match &self.target {
+            ExpiryTarget::Record(key) => (&[OF_RECORD], &key[..]),
+            ExpiryTarget::IdempotencyRecord(row) => (&[], &row[..]),
+            ExpiryTarget::Bucket => (&[OF_BUCKET], &[]),
+            ExpiryTarget::BucketRecord(entry) => (&[OF_BUCKET], &entry[..]),
         };
         let mut row = BytesMut::with_capacity(9 + tag.len() + rest.len());
         row.put_u8(EXPIRY);
@@ -121,6 +134,8 @@ impl Expiration {
         let target = match *rest.first()? {
             OF_RECORD => ExpiryTarget::Record(row.slice(10..)),
             IDEMPOTENCY => ExpiryTarget::IdempotencyRecord(row.slice(9..)),
+            OF_BUCKET if row.len() == BUCKET_PREFIX_BYTES => ExpiryTarget::Bucket,
+            OF_BUCKET => ExpiryTarget::BucketRecord(row.slice(BUCKET_PREFIX_BYTES..)),
             _ => return None,
         };
         Some(Self { at_ms: u64::from_be_bytes(*at_ms), target })
@@ -140,12 +155,72 @@ impl Expiration {
     }
 }
 
+/// What identifies an idempotency record within its bucket.
+#[derive(Clone, Copy, Debug)]
+pub struct BucketEntry<'a> {
+    /// The idempotency key, without quotes.
+    pub text: &'a [u8],
+    pub position: u32,
+    /// Whether `scope` is the hash of a longer scope.
+    pub is_hashed: bool,
+    pub scope: &'a [u8],
+}
+
+impl BucketEntry<'_> {
+    /// Encodes the row key in the bucket with this end.
+    ///
+    /// # Panics
+    /// Panics if the idempotency key is longer than 255 bytes. Its length is checked when the request
+    /// is parsed.
+    #[must_use]
+    pub fn row(self, end_ms: u64) -> Bytes {
+        let Self { text, position, is_hashed, scope } = self;
+        let mut row = Vec::with_capacity(BUCKET_PREFIX_BYTES + 6 + text.len() + scope.len());
+        row.put_slice(&bucket_prefix(end_ms, OF_BUCKET));
+        row.put_u8(u8::try_from(text.len()).expect("limited when the request was parsed"));
+        row.put_slice(text);
+        row.put_u32(position);
+        row.put_u8(is_hashed.into());
+        row.put_slice(scope);
+        row.into()
+    }
+
+    /// Returns the idempotency key in the row key of a bucket's record.
+    pub(super) fn text_of(row: &[u8]) -> Option<&[u8]> {
+        let (&length, rest) = row.get(BUCKET_PREFIX_BYTES..)?.split_first()?;
+        rest.get(..usize::from(length))
+    }
+}
+
+/// Returns the end of the bucket that a row belongs to, if any.
+#[must_use]
+pub fn bucket_end_ms(row: &[u8]) -> Option<u64> {
+    let [EXPIRY, end_ms @ .., OF_BUCKET] = *row.first_chunk::<BUCKET_PREFIX_BYTES>()? else {
+        return None;
+    };
+    Some(u64::from_be_bytes(end_ms))
+}
+
+/// Returns the row keys of the bucket with this end.
+#[must_use]
+pub fn bucket_rows(end_ms: u64) -> Range<Bytes> {
+    let bound = |kind| Bytes::copy_from_slice(&bucket_prefix(end_ms, kind));
+    bound(OF_BUCKET)..bound(OF_BUCKET + 1)
+}
+
+fn bucket_prefix(end_ms: u64, kind: u8) -> [u8; BUCKET_PREFIX_BYTES] {
+    let mut prefix = [EXPIRY; BUCKET_PREFIX_BYTES];
+    prefix[1..9].copy_from_slice(&end_ms.to_be_bytes());
+    prefix[9] = kind;
+    prefix
+}
+
 /// Returns whether a row is an event, an idempotency record, or the expiry of an idempotency record.
 #[must_use]
 pub fn is_transient(row: &[u8]) -> bool {
     match row.first() {
         Some(&(EVENT | IDEMPOTENCY)) => true,
-        Some(&EXPIRY) => row.get(1 + size_of::<u64>()) == Some(&IDEMPOTENCY),
+        Some(&EXPIRY) => matches!(row.get(1 + size_of::<u64>()), Some(&(IDEMPOTENCY | OF_BUCKET))),
         _ => false,
     }
 }

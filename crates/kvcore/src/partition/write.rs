@@ -285,6 +285,12 @@ impl IdempotencyKey {
         self.text.strip_suffix(Self::ANY_SPELLING).unwrap_or(&self.text)
     }
 
+    /// Returns the key as the client sent it, without surrounding quotes.
+    pub(super) fn unquoted(&self) -> &str {
+        let text = self.as_sent();
+        text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text)
+    }
+
     /// Returns the key with its quotes added or removed, if it matches both spellings.
     #[must_use]
     pub fn other_spelling(&self) -> Option<Self> {

@@ -92,6 +92,11 @@ impl Merge {
 
         let rows = page.rows.into_iter();
         let mut rows: Vec<_> = rows.filter_map(|(key, value)| Some((key, value?))).collect();
+
+        // A range deletion names no rows, so an earlier source may have supplied some that it covers.
+        let state = &self.task.basis.state;
+        rows.retain(|(key, _)| !(key.is_system() && state.is_in_removed_bucket(key.key())));
+
         if let Some(recount) = &mut self.recount {
             rows.retain(|(key, value)| recount.admit(key.is_system(), key.key(), value));
         }

@@ -84,6 +84,7 @@ impl WriteRequest {
     pub fn record_location(
         &self,
         operation: &Write,
+        level: Level,
         partition_of: impl Fn(&[u8]) -> PartitionId,
     ) -> Option<(PartitionId, RecordLocation)> {
         if self.mode == Mode::Independent {
@@ -91,11 +92,11 @@ impl WriteRequest {
             return Some((partition_of(&operation.key), location));
         }
 
-        // All keys of a batch have one tag, so any of them locates its record.
+        // All keys of a batch are in one partition, which is its home.
         let idempotency_key = self.operations.first()?.idempotency_key.clone()?;
         let keys = self.operations.iter().map(|it| (partition_of(&it.key), Reverse(&it.key)));
         let (home, Reverse(lowest_key)) = keys.max()?;
-        Some((home, RecordLocation::of_batch(lowest_key, idempotency_key)))
+        Some((home, RecordLocation::of_batch(lowest_key, idempotency_key, level)))
     }
 
     /// Chooses the encoding for a cluster at this feature level.

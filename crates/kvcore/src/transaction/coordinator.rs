@@ -18,7 +18,7 @@ mod prepare;
 mod protocol;
 mod reservation;
 
-use placement::{PartitionId, key_tag};
+use placement::PartitionId;
 
 pub use self::protocol::{Action, Outcome, Setback, Step, StepError};
 pub use self::reservation::Reservation;
@@ -29,7 +29,7 @@ use crate::partition::transaction::{
     CommitIdempotency, Failure, Priority, Ticket, TransactionCommand, TransactionId,
     TransactionOutcome, Verdict,
 };
-use crate::partition::{Command, Limits, WriteOutcome, WriteResult, fingerprint};
+use crate::partition::{Command, Limits, WriteOutcome, WriteResult, fingerprint, tag_of};
 
 /// Coordinates one transaction. Call [`Coordinator::begin`], execute the actions, and report the
 /// response to every [`Action::Send`].
@@ -134,7 +134,7 @@ impl Coordinator {
 
         let idempotency = keyed.map(|(key, fingerprint)| {
             let first = home.writes.iter().map(|write| &write.key).min().expect("it has a key");
-            let scope = first.slice_ref(key_tag(first).unwrap_or(first));
+            let scope = tag_of(first);
             CommitIdempotency { key, scope, fingerprint, results: Vec::new() }
         });
 

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::mem;
+use std::ops::Range;
 
 use bytes::Bytes;
 use kvcore::Version;
@@ -430,4 +431,6 @@ impl Records for Layers {
     fn put_system(&mut self, _: Bytes, _: Bytes) {}
 
     fn delete_system(&mut self, _: Bytes) {}
+
+    fn delete_system_range(&mut self, _: Range<Bytes>) {}
 }

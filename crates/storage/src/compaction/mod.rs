@@ -171,6 +171,7 @@ impl Database {
                         deleted += 1;
                     }
                 }
+                WriteOp::DeleteRange { .. } => work.written.rows += 1,
                 _ => {}
             }
         }

@@ -15,6 +15,7 @@ use placement::PartitionId;
 use super::conditions::{Load, Space};
 use super::fenced::HeldRows;
 use super::{LEVELS, slice_bytes};
+use crate::buckets::{bucket_prefix, bucket_range};
 use crate::database::Database;
 use crate::inspect::{self, DeletedRanges, KeyVersion};
 use crate::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
@@ -244,7 +245,7 @@ impl Pass {
                         next = Some(version.key.to_vec());
                         return false;
                     }
-                    if version.key.get(..DATA_PREFIX_BYTES) != key.get(..DATA_PREFIX_BYTES) {
+                    if sweep_prefix(version.key) != sweep_prefix(&key) {
                         is_swept = has_been_swept(database, current, version.key);
                     }
                     key.clear();
@@ -343,13 +344,21 @@ impl Pins {
     }
 }
 
-/// Returns whether a key belongs to a deleted generation. A generation that is being installed is
-/// not current either, but has visible rows.
+/// Returns the prefix of the rows that a range deletion removes with a key: its bucket, or its generation.
+fn sweep_prefix(key: &[u8]) -> Option<&[u8]> {
+    bucket_prefix(key).or_else(|| key.get(..DATA_PREFIX_BYTES))
+}
+
+/// Returns whether a key belongs to a deleted bucket or generation. A generation that is being installed
+/// is not current either, but has visible rows.
 fn has_been_swept(
     database: &Database,
     current: &BTreeMap<PartitionId, Generation>,
     key: &[u8],
 ) -> bool {
+    if let Some(bucket) = bucket_range(key) {
+        return !database.has_records(&bucket);
+    }
     keys::parse_data(key).is_some_and(|(partition, generation, _)| {
         current.get(&partition) != Some(&generation.without_system())
             && !database.has_records(&keys::data_range(partition, generation))

@@ -20,6 +20,13 @@ use crate::keys::{self, Family, KeyRange};
 
 const REREAD_INTERVAL: Duration = Duration::from_secs(5);
 
+/// What a table file has in a range.
+struct Contents {
+    keys: Vec<Vec<u8>>,
+    /// The range deletions that overlap the range.
+    deleted: Vec<KeyRange>,
+}
+
 impl Database {
     /// Advances the removal of each damaged file, which may take long. Returns the partitions that
     /// have turned out to need a snapshot, with the reasons.
@@ -154,9 +161,16 @@ impl Database {
                 // Any block may be the wrong one.
                 return Ok(false);
             }
-            match self.keys_in(table, range)? {
-                Some(found) => rows.extend(found),
-                None => return Ok(false),
+            let Some(Contents { keys, deleted }) = self.contents_in(table, range)? else {
+                return Ok(false);
+            };
+            rows.extend(keys);
+
+            // Any deletion other than a bucket's may hide an earlier replica's rows.
+            for range in &deleted {
+                if !self.repeat_bucket_deletion(range).map_err(engine_error)? {
+                    return Ok(false);
+                }
             }
         }
         if rows.is_empty() {
@@ -170,19 +184,21 @@ impl Database {
         }
     }
 
-    /// Returns the keys that a table file has in a range. Returns `None` if some are unreadable, or if
-    /// the file deletes a part of the range, which may hide an earlier replica's rows.
-    fn keys_in(
+    /// Returns what a table file has in a range. Returns `None` if some of that is unreadable.
+    fn contents_in(
         &self,
         table: &LiveFile,
         range: &KeyRange,
-    ) -> Result<Option<Vec<Vec<u8>>>, EngineError> {
+    ) -> Result<Option<Contents>, EngineError> {
         let mut found: Vec<Vec<u8>> = Vec::new();
+        let mut deleted = Vec::new();
         let mut is_needed = false;
         let visited = self.files().visit_table(table, &range.from, &mut |item| {
             match item {
                 TableItem::DeletedRange { from, to } => {
-                    is_needed |= from < &range.to[..] && to > &range.from[..];
+                    if from < &range.to[..] && to > &range.from[..] {
+                        deleted.push(KeyRange { from: from.to_vec(), to: to.to_vec() });
+                    }
                 }
                 TableItem::Unreadable { from, .. } => {
                     is_needed |= from < &range.to[..];
@@ -196,7 +212,7 @@ impl Database {
         found.dedup();
 
         match visited {
-            Ok(()) => Ok((!is_needed).then_some(found)),
+            Ok(()) => Ok((!is_needed).then_some(Contents { keys: found, deleted })),
             Err(error) if error.is_unreadable_table() => Ok(None),
             Err(error) => Err(error),
         }

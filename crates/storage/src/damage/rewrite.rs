@@ -8,6 +8,7 @@ use std::collections::HashSet;
 use kvcore::storage::{WriteBatch, WriteOp};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
+use crate::buckets::stored_range;
 use crate::database::Database;
 use crate::error::StorageError;
 use crate::keys::{self, Family};
@@ -33,6 +34,8 @@ impl PendingRewrites {
                 | WriteOp::DeleteRecord { partition, generation, key } = op
                 {
                     pending.remove(&keys::data(*partition, *generation, key));
+                } else if let WriteOp::DeleteRange { partition, generation, keys: rows } = op {
+                    cancel_range(&mut pending, &stored_range(*partition, *generation, rows));
                 }
             }
         }
@@ -43,10 +46,14 @@ impl PendingRewrites {
     pub fn give_way_to_deletion(&self, range: &keys::KeyRange) -> RwLockReadGuard<'_, Keys> {
         let guard = self.0.read();
         if let Some(pending) = &*guard {
-            pending.lock().retain(|key| *key < range.from || *key >= range.to);
+            cancel_range(&mut pending.lock(), range);
         }
         guard
     }
+}
+
+fn cancel_range(pending: &mut HashSet<Vec<u8>>, range: &keys::KeyRange) {
+    pending.retain(|key| *key < range.from || *key >= range.to);
 }
 
 impl Database {

@@ -19,6 +19,7 @@ use super::batch::{Batch, Change, Operation};
 use super::flushed::Flushed;
 use super::scan::{Event, Hole};
 use super::{Replicas, family_of, scan_range};
+use crate::buckets::bucket_prefix;
 use crate::codec;
 use crate::inspect::{self, DeletedRanges};
 use crate::keys::{self, Family, KeyRange, MetaKey};
@@ -387,7 +388,8 @@ impl<'a> Salvager<'a> {
             Change::Put(row) => (true, row),
             Change::Delete => (false, &[][..]),
             Change::DeleteUntil(_) => {
-                trace.swept.extend(is_after_cut.then_some(generation));
+                let is_sweep = bucket_prefix(operation.key).is_none();
+                trace.swept.extend((is_after_cut && is_sweep).then_some(generation));
                 return;
             }
         };

@@ -1,6 +1,8 @@
 //! Rows through which the oracle applies commands with the same deliberate bugs as the replicas.
 //! Such a bug then violates the invariant that it breaks, instead of merely changing a digest.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use kvcore::Faults;
 use kvcore::partition::{Record, RecordHead, RecordMap, Records};
@@ -44,5 +46,9 @@ impl Records for FaultyRows<'_> {
 
     fn delete_system(&mut self, row: Bytes) {
         self.rows.delete_system(row);
+    }
+
+    fn delete_system_range(&mut self, rows: Range<Bytes>) {
+        self.rows.delete_system_range(rows);
     }
 }

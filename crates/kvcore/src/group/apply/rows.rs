@@ -1,6 +1,8 @@
 //! Buffers a partition's row changes during a turn. Each row is written to the store once, with its
 //! final value.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use indexmap::IndexMap;
 use placement::PartitionId;
@@ -28,6 +30,8 @@ const ROWS_KEPT: usize = 28;
 pub(crate) struct WriteOverlay {
     records: Rows,
     system: Rows,
+    /// The deleted ranges of system rows, each with the sequence number of its entry.
+    deleted_ranges: Vec<(u64, Range<Bytes>)>,
     /// A sequence number for the entry that is being applied. It is not a log index.
     entry: u64,
     /// The previous state of each row that the current entry has changed.
@@ -72,13 +76,14 @@ struct Row {
 
 impl WriteOverlay {
     pub fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.system.is_empty()
+        self.records.is_empty() && self.system.is_empty() && self.deleted_ranges.is_empty()
     }
 
     /// Discards all changes and prefetched rows.
     pub fn clear(&mut self) {
         self.records.clear();
         self.system.clear();
+        self.deleted_ranges.clear();
         self.prefetched.clear();
     }
 
@@ -99,6 +104,7 @@ impl WriteOverlay {
                 None => self.rows(kind).swap_remove(&key),
             };
         }
+        self.deleted_ranges.retain(|(entry, _)| *entry != self.entry);
         self.end_entry();
     }
 
@@ -143,6 +149,11 @@ impl WriteOverlay {
             rows.shrink_to(ROWS_KEPT);
         }
         self.undo_log.shrink_to(ROWS_KEPT);
+
+        // The ranges come last, because they may cover rows of this batch.
+        for (_, keys) in self.deleted_ranges.drain(..) {
+            ops.push(WriteOp::DeleteRange { partition, generation: generation.system(), keys });
+        }
     }
 
     fn rows(&mut self, kind: RowKind) -> &mut Rows {
@@ -252,6 +263,11 @@ impl<R, S: Store> Records for TurnRecords<'_, '_, R, S> {
 
     fn delete_system(&mut self, row: Bytes) {
         self.change(RowKind::System, row, None);
+    }
+
+    fn delete_system_range(&mut self, rows: Range<Bytes>) {
+        self.turn.applied_work += 1;
+        self.overlay.deleted_ranges.push((self.overlay.entry, rows));
     }
 
     fn faults(&self) -> Faults {

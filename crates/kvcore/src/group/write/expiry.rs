@@ -4,6 +4,8 @@
 //! the same log index. Readers do not wait for the removal: they compare expiry times with the
 //! partition's clock.
 //!
+//! A large bucket of idempotency records is listed as a whole, and removed by one range deletion.
+//!
 //! Removal is slow enough not to delay clients, but never slower than their writes: while rows are
 //! due, each new expiring row earns credit for further removals. An idle node removes a backlog faster.
 
@@ -17,7 +19,7 @@ use crate::event::Effect;
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::partition::Command;
-use crate::partition::system::Expiration;
+use crate::partition::system::{Expiration, ExpiryTarget, bucket_end_ms};
 use crate::time::Time;
 
 /// The rows that one command removes without credit. That is about a millisecond of work.
@@ -166,14 +168,40 @@ impl ExpiryTracker {
         };
         if raft.is_leader() {
             self.found_ms = last.at_ms;
+            let due = with_whole_buckets(&due, turn.settings.range_deletion_rows_min);
             proposer.submit(raft, GroupCommand::Partition(Command::Expire { due }), None, turn);
         }
     }
 }
 
+/// Replaces the rows of each bucket by the bucket itself, if there are at least `rows_min`.
+fn with_whole_buckets(due: &[Bytes], rows_min: usize) -> Vec<Bytes> {
+    let mut listed = Vec::new();
+    for rows in due.chunk_by(|row, next| bucket_end_ms(row) == bucket_end_ms(next)) {
+        match bucket_end_ms(&rows[0]).filter(|_| rows.len() >= rows_min) {
+            Some(at_ms) => listed.push(Expiration { at_ms, target: ExpiryTarget::Bucket }.row()),
+            None => listed.extend_from_slice(rows),
+        }
+    }
+    listed
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_large_bucket_is_listed_as_a_whole() {
+        let row = |at_ms, target| Expiration { at_ms, target }.row();
+        let key = |at_ms| row(at_ms, ExpiryTarget::Record("k".into()));
+        let record =
+            |at_ms, name: &'static str| row(at_ms, ExpiryTarget::BucketRecord(name.into()));
+
+        let due = [key(1), key(2), record(2, "a"), record(2, "b"), record(3, "a"), key(4)];
+        let listed = [key(1), key(2), row(2, ExpiryTarget::Bucket), record(3, "a"), key(4)];
+        assert_eq!(with_whole_buckets(&due, 2), listed);
+        assert_eq!(with_whole_buckets(&due, 3), due);
+    }
 
     #[test]
     fn removal_is_late_a_minute_after_the_last_removed_row_expired() {

@@ -16,6 +16,7 @@ use crate::group::replication::leadership::Leadership;
 use crate::group::snapshot::Transfers;
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId, Term};
+use crate::level::Level;
 use crate::message::FreeSpace;
 use crate::overload::Overload;
 use crate::partition::transaction::TransactionCommand;
@@ -70,6 +71,18 @@ impl<R> Waiting<R> {
             GroupCommand::Cluster(_) => 0,
         };
         self.commands.iter().map(size).sum()
+    }
+
+    /// Whether any of the commands would store an indexed idempotency record, although the cluster
+    /// supports buckets.
+    fn needs_buckets(&self, raft: &RaftGroup, level: Level) -> bool {
+        let has_key = |(command, _): &(GroupCommand, _)| match command {
+            GroupCommand::Partition(command) => command.has_idempotency_key(),
+            GroupCommand::Cluster(_) => false,
+        };
+        level >= Level::IDEMPOTENCY_BUCKETS
+            && raft.log().progress.state.buckets.is_none()
+            && self.commands.iter().any(has_key)
     }
 
     /// Whether any of the commands needs the partition's clock.
@@ -243,6 +256,9 @@ impl<R> Proposer<R> {
         if entry_time.is_none() && (must_raise || self.waiting.needs_time(has_expiring_rows)) {
             // A node that has just started learns the time within two heartbeats.
             return;
+        }
+        if self.waiting.needs_buckets(raft, turn.level) {
+            self.waiting.commands.push_front((GroupCommand::Partition(Command::UseBuckets), None));
         }
         if must_raise {
             let raise = GroupCommand::Partition(raft.version_raise(turn));

@@ -193,6 +193,11 @@ impl Store for MemoryStore {
                 WriteOp::DeleteRecord { partition, generation, key } => {
                     self.records.remove(&(partition, generation, key));
                 }
+                WriteOp::DeleteRange { partition, generation, keys } => {
+                    let rows =
+                        (partition, generation, keys.start)..(partition, generation, keys.end);
+                    self.records.retain(|row, _| !rows.contains(row));
+                }
                 WriteOp::Cluster { state } => self.cluster = Some(state),
                 WriteOp::ClusterChange { change } => {
                     let state = self.cluster.as_mut().expect("a whole state was written before");

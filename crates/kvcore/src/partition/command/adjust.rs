@@ -21,6 +21,7 @@ impl Command {
             | Self::Expire { .. }
             | Self::Tick
             | Self::RaiseVersions { .. }
+            | Self::UseBuckets
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -59,6 +60,7 @@ impl Command {
             | Self::Expire { .. }
             | Self::Tick
             | Self::RaiseVersions { .. }
+            | Self::UseBuckets
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents

@@ -70,6 +70,7 @@ impl Command {
             | Self::RecordComparison { .. }
             | Self::Tick
             | Self::RaiseVersions { .. }
+            | Self::UseBuckets
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents
@@ -106,6 +107,7 @@ impl Command {
             | Self::RecordComparison { .. }
             | Self::Tick
             | Self::RaiseVersions { .. }
+            | Self::UseBuckets
             | Self::KeepEvents { .. }
             | Self::StopRecording
             | Self::TrimEvents

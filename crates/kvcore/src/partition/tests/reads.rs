@@ -1,5 +1,7 @@
 //! Tests that the forecast includes every row that commands read, and enough of each row.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 
@@ -63,6 +65,10 @@ impl Records for ForecastOnly<'_> {
 
     fn delete_system(&mut self, row: Bytes) {
         self.rows.delete_system(row);
+    }
+
+    fn delete_system_range(&mut self, rows: Range<Bytes>) {
+        self.rows.delete_system_range(rows);
     }
 }
 

@@ -99,7 +99,8 @@ pub struct Commit {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CommitIdempotency {
     pub key: IdempotencyKey,
-    /// The tag under which the record is stored, as for an atomic batch.
+    /// The tag of the home's lowest key. As for an atomic batch, the record's scope also has the prefix
+    /// of the lowest key in [`Commit::writes`] with this tag.
     #[serde(deserialize_with = "codec::shared")]
     pub scope: Bytes,
     /// The fingerprint of all operations of the transaction.

@@ -6,6 +6,7 @@ use super::command::{Commit, Failure, TransactionOutcome};
 use super::rows::{Decision, TransactionId, Verdict};
 use super::{Stop, execute_all, set_expiry_times};
 use crate::codec;
+use crate::partition::idempotency_rows::RecordName;
 use crate::partition::staged::Staged;
 use crate::partition::{PartitionState, Records, StoredResult, WriteResult, idempotency};
 
@@ -113,8 +114,8 @@ fn execute_once<R: Records>(
         return execute_operations(state, records, commit);
     };
 
-    let row = idempotency::row_of_batch(state, records, &request.scope, &request.key)?;
-    match idempotency::look_up(state, records, &row, &request.key, request.fingerprint)? {
+    let name = RecordName::of_batch(&commit.writes, &request.scope, &request.key);
+    match idempotency::look_up(state, records, &name, request.fingerprint)? {
         Err(error) => return Ok(TransactionOutcome::Rejected(error)),
         Ok(Some(stored_result)) => return Ok(TransactionOutcome::Replayed(stored_result)),
         Ok(None) => {}
@@ -136,9 +137,7 @@ fn execute_once<R: Records>(
         return Ok(outcome);
     };
 
-    let until_ms = request.key.record_until_ms(state.clock_ms);
-    let record = (request.fingerprint, until_ms, request.key.is_packed);
-    idempotency::store(state, records, row, record, &stored_result);
+    idempotency::store(state, records, &name, request.fingerprint, &stored_result);
     Ok(outcome)
 }
 

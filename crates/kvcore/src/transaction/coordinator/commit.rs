@@ -5,7 +5,7 @@ use crate::partition::transaction::{
     Commit, CommitIdempotency, Failure, TransactionCommand, TransactionOutcome, Verdict, has_ttl,
     set_expiry_times,
 };
-use crate::partition::{StoredResult, WriteResult, packed};
+use crate::partition::{self, StoredResult, Write, WriteResult, batch_scope, packed};
 use crate::transaction::part::with_final_versions;
 
 /// After this many attempts have met an expiry, only conditions must still hold at the commit of a
@@ -48,14 +48,14 @@ impl Coordinator {
             packed::omit_values(results.iter_mut().map(|(_, it)| it), packed::KEPT_BYTES_MAX);
         }
 
-        let count = self.home.count_before(self.failure.as_ref());
+        let (writes, positions) = self.home_operations();
         // After a failure, the home returns no values, but must reach an earlier failure.
         let read_bytes_max =
             if self.failure.is_some() { usize::MAX } else { self.read_bytes_left() };
         let commit = Commit {
             id: self.id,
-            writes: self.home.writes[..count].to_vec(),
-            positions: self.home.positions[..count].to_vec(),
+            writes,
+            positions,
             read_bytes_max: u32::try_from(read_bytes_max).unwrap_or(u32::MAX),
             priority: self.priority.filter(|_| !tickets.is_empty()),
             tickets,
@@ -68,6 +68,25 @@ impl Coordinator {
 
         self.phase = Phase::Committing;
         actions.push(self.send(self.home.partition, TransactionCommand::Commit(Box::new(commit))));
+    }
+
+    /// Returns the operations that the home executes, and their positions. After a failure, those are
+    /// the earlier operations.
+    fn home_operations(&self) -> (Vec<Write>, Vec<u32>) {
+        let count = self.home.count_before(self.failure.as_ref());
+        let mut writes = self.home.writes[..count].to_vec();
+        let mut positions = self.home.positions[..count].to_vec();
+
+        // The home takes the scope of the idempotency key from its lowest key, so it must get that key.
+        let all = self.home.writes.iter().zip(&self.home.positions);
+        if let Some(CommitIdempotency { scope: tag, .. }) = &self.idempotency
+            && batch_scope(&writes, tag) != batch_scope(&self.home.writes, tag)
+            && let Some((lowest, position)) = all.min_by_key(|&(write, _)| &write.key)
+        {
+            writes.push(Write::unconditional(lowest.key.clone(), partition::Action::Check));
+            positions.push(*position);
+        }
+        (writes, positions)
     }
 
     pub(super) fn on_committed(

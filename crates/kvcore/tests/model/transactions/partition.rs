@@ -1,6 +1,7 @@
 //! A partition that runs the real `apply`, with a record of what it has done.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 use kvcore::partition::transaction::{
@@ -278,6 +279,10 @@ impl Records for Rows<'_> {
 
     fn delete_system(&mut self, row: Bytes) {
         self.map.delete_system(row);
+    }
+
+    fn delete_system_range(&mut self, rows: Range<Bytes>) {
+        self.map.delete_system_range(rows);
     }
 
     fn faults(&self) -> Faults {
