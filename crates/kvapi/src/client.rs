@@ -352,9 +352,9 @@ impl Client {
     /// key, from any client and within the key's window. The write is applied once, and the repeat
     /// returns the original result. Any other error covers only the call that returns it.
     ///
-    /// The scope of an idempotency key is the key written, or the tag of an atomic batch. A
-    /// different write in that scope fails with [`ProblemCode::IdempotencyKeyReused`], so create a
-    /// handle for each write.
+    /// The scope of an idempotency key is the key written, or an atomic batch's lowest key up to the
+    /// end of its tag. A different write in that scope fails with
+    /// [`ProblemCode::IdempotencyKeyReused`], so create a handle for each write.
     ///
     /// [`ProblemCode::IdempotencyKeyReused`]: crate::ProblemCode::IdempotencyKeyReused
     #[must_use]
