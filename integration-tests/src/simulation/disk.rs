@@ -167,6 +167,8 @@ pub struct Disk {
     /// The entries dropped since the start of the last turn, kept for the audit. Holds the latest
     /// entry for each index.
     dropped_entries: BTreeMap<(GroupId, u64), Entry>,
+    /// The ranges that were deleted since the world last counted them.
+    pub range_deletions: u64,
     /// The generations whose records are unreadable.
     damaged: BTreeSet<(PartitionId, Generation)>,
     /// The generations that have one unreadable range.
@@ -541,6 +543,7 @@ impl Store for Disk {
         let mut dropped = Vec::new();
         for op in &batch.ops {
             self.visible.apply(op, &mut dropped);
+            self.range_deletions += u64::from(matches!(op, WriteOp::DeleteRange { .. }));
             if let WriteOp::PutRecord { partition, generation, key, .. }
             | WriteOp::DeleteRecord { partition, generation, key } = op
             {

@@ -57,6 +57,8 @@ counters! {
     clock_steps,
     /// Attempts of writes that reached a node after their stamp had expired.
     late_writes,
+    /// Buckets of idempotency records that replicas have deleted as a whole.
+    range_deletions,
     /// Snapshot chunks received.
     chunks_fetched,
     /// Seconds that nodes spent on the digests of large partitions.

@@ -1,6 +1,7 @@
 //! Simulator tests: randomized runs, deliberate bugs that must be detected, and scripted scenarios.
 
 mod advice;
+mod buckets;
 mod clocks;
 mod corrections;
 mod damage;

@@ -76,6 +76,7 @@ impl World {
             return self.store_failed(number, &error);
         }
         let wake = node.clock.sim_time(thread.core.next_wake(), now);
+        self.counters.range_deletions += std::mem::take(&mut node.disk.range_deletions);
 
         self.record_trace(3, &[number as u64, effects.len() as u64]);
         for effect in &effects {

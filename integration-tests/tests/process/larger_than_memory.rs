@@ -165,7 +165,7 @@ async fn writes_that_read_cold_keys_read_nothing_on_the_core_thread() -> anyhow:
     ensure!(read_calls <= 3 * OTHER_READS_MAX, "the core threads made {read_calls} reads");
     for node in 0..3 {
         wait_metric(&cluster, node, "ringkv_prefetched_rows_total", |rows| rows >= 1000.0).await?;
-        // The store also holds 5,500 rows for expiry and idempotency keys, and 2,000 old versions,
+        // The store also holds 3,500 rows for expiry and idempotency keys, and 2,000 old versions,
         // which must not be counted.
         wait_metric(&cluster, node, "ringkv_keys{", |keys| keys == 2000.0).await?;
     }

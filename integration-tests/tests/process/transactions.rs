@@ -6,7 +6,7 @@ mod access;
 mod bounds;
 mod clients;
 mod contention;
-mod idempotency;
+pub mod idempotency;
 mod limits;
 mod lost_home;
 mod operations;
@@ -34,6 +34,8 @@ async fn a_transaction_has_the_results_errors_and_replays_of_an_atomic_batch() -
     idempotency::check_replayed_reads(&cluster).await.context("the reads of a replay")?;
     idempotency::check_failed_replay(&cluster).await.context("the replay of a failure")?;
     idempotency::check_concurrent_duplicates(&cluster).await.context("concurrent duplicates")?;
+    idempotency::check_tenants(&cluster, &["a", "b"], &[]).await.context("two tenants")?;
+    idempotency::check_tenants(&cluster, &[], &["a", "b"]).await.context("their retries")?;
     limits::check_operation_limit(&cluster).await.context("the number of operations")?;
     limits::check_write_limit(&cluster).await.context("the bytes written")?;
     limits::check_read_limit(&cluster).await.context("the bytes read")?;

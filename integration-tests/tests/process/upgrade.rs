@@ -24,6 +24,7 @@ use serde_json::json;
 
 use crate::batches::check_applied_once;
 use crate::identities::{EXIT_FENCED, check_fenced};
+use crate::transactions::idempotency::check_tenants;
 use crate::transactions::session::{Session, get, increments, key};
 
 /// Time for a graceful shutdown.
@@ -74,6 +75,7 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
     restart_with(&mut cluster, 1, &new).await?;
     restart_with(&mut cluster, 1, &old).await?;
     check_applied_once(&cluster, "mixed").await?;
+    check_tenants(&cluster, &["early"], &[]).await?;
     if old_level < NEWEST {
         check_finish_is_rejected(&cluster).await?;
     }
@@ -101,6 +103,8 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
     large.write(&cluster).await?;
     check_applied_once(&cluster, "mixed").await?;
     check_applied_once(&cluster, "upgraded").await?;
+    check_tenants(&cluster, &["late"], &["early"]).await?;
+    check_tenants(&cluster, &[], &["early", "late"]).await?;
     kvctl_ok(&cluster, &["scrub"]).await?;
     if cluster.credentials().is_none() {
         let clone = cluster.add_clone(0, "n1")?;

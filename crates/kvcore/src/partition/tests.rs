@@ -1,3 +1,4 @@
+mod buckets;
 mod closure;
 mod events;
 mod malformed;

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::*;
 use crate::ids::ReplicaId;
 use crate::partition::Recount;
+use crate::partition::system::BucketEntry;
 
 const INDEX: LogIndex = LogIndex(20);
 
@@ -241,6 +242,22 @@ fn a_discard_keeps_every_row_that_some_replica_knows_and_loses_only_the_listed_r
     let mut wider = discard();
     add(&mut wider, page(RowKey::END, &[], Some(10)), Vec::new());
     assert_eq!(wider.finish(), Outcome::Unreadable(vec![RowRange::ALL]));
+}
+
+#[test]
+fn an_earlier_source_does_not_revive_a_removed_bucket() {
+    let mut task = task();
+    task.basis.state.clock_ms = 1000;
+    let entry = BucketEntry { text: b"a", position: 0, is_hashed: false, scope: b"k" };
+    let [removed, live] = [1000, 1001].map(|end_ms| RowKey::new(true, &entry.row(end_ms)));
+    let rows = BTreeMap::from([&removed, &live].map(|row| (row.clone(), Some(Bytes::new()))));
+    let earlier = of(2, 15, Page { to: RowKey::END, rows, unchanged_since: None });
+
+    let mut merge = Merge::new(task);
+    add(&mut merge, page(RowKey::FIRST_SYSTEM, &[], None), Vec::new());
+    let rows = add(&mut merge, page(RowKey::END, &[], Some(10)), vec![earlier]);
+
+    assert_eq!(rows, [(live, Bytes::new())]);
 }
 
 #[test]

@@ -260,6 +260,30 @@ fn a_retry_is_replayed_although_the_first_request_has_made_its_condition_fail() 
 }
 
 #[test]
+fn each_tenant_gets_its_own_replay_although_the_home_executes_nothing() {
+    let mut cluster = Cluster::new();
+    cluster.partitions.iter_mut().for_each(|it| _ = it.apply(Command::UseBuckets));
+    let order = |tenant: &str| {
+        let claim = Write { condition: Condition::Absent, ..increment(&format!("a/{tenant}")) };
+        keyed(vec![claim, increment(&format!("c/{tenant}/{{event1}}/seats"))])
+    };
+
+    for tenant in ["one", "other"] {
+        assert_matches!(cluster.run(order(tenant), None), Outcome::Committed(_));
+    }
+    for tenant in ["one", "other"] {
+        assert_matches!(
+            cluster.run(order(tenant), None),
+            Outcome::Replayed(StoredResult::Batch(_))
+        );
+        assert_eq!(cluster.value(&format!("c/{tenant}/{{event1}}/seats")), Some("1".into()));
+    }
+
+    let reused = cluster.run(keyed(vec![increment("c/one/{event1}/orders")]), None);
+    assert_eq!(reused, Outcome::Rejected(IdempotencyError::KeyReused));
+}
+
+#[test]
 fn a_partition_that_rejects_its_step_ends_the_transaction_without_effect() {
     for partition in [0, 1, 2].map(PartitionId::new) {
         let mut cluster = Cluster::new();

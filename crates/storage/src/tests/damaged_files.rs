@@ -44,6 +44,11 @@ fn write_round(fixture: &mut Fixture, partition: PartitionId, round: u64, bytes:
 /// Returns a store with three partitions. Their first values are in the bottommost level, and the
 /// current ones in one level 0 file.
 fn store(bytes: usize) -> Fixture {
+    store_with(bytes, Vec::new(), Vec::new())
+}
+
+/// Like [`store`], with further writes in the bottommost level and in level 0.
+fn store_with(bytes: usize, first: Vec<WriteOp>, current: Vec<WriteOp>) -> Fixture {
     let mut fixture = Fixture::at_newest_level();
     for partition in PARTITIONS {
         let group = GroupId::of_partition(partition);
@@ -53,11 +58,13 @@ fn store(bytes: usize) -> Fixture {
         ]);
         write_round(&mut fixture, partition, 1, bytes);
     }
+    fixture.write(first);
     fixture.database.compact(Family::Data, &keys::everything(), None);
 
     for partition in PARTITIONS {
         write_round(&mut fixture, partition, 2, bytes);
     }
+    fixture.write(current);
     fixture.flush();
     fixture.database.sync_and_mark();
     fixture
@@ -149,6 +156,22 @@ fn a_bad_block_in_level_0_costs_one_snapshot_and_uncovers_no_older_value() {
     assert_eq!(unreadable(&fixture.database), [PARTITION]);
     repair(&mut fixture, PARTITION, SMALL);
     assert_healed(fixture, &file, SMALL);
+}
+
+#[test]
+fn a_bucket_that_a_damaged_file_deletes_costs_no_snapshot_and_stays_deleted() {
+    let stored = put_in_bucket(AFTER, b"key", record(1, b"v"));
+    let fixture = store_with(SMALL, vec![stored], vec![delete_bucket(AFTER)]);
+    let file = newest_file(&fixture, Family::Data, "sst");
+    let mut fixture = restart_with(fixture, || flip(&file, 50));
+
+    scrub(&fixture.database);
+    assert_eq!(unreadable(&fixture.database), [PARTITION]);
+    repair(&mut fixture, PARTITION, SMALL);
+    assert_eq!(unreadable(&fixture.database), []);
+
+    assert_eq!(fixture.database.damaged_files(), [""; 0]);
+    assert!(!fixture.database.has_records(&keys::data_range(AFTER, Generation(1).system())));
 }
 
 #[test]

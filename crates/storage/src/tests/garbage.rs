@@ -83,6 +83,22 @@ fn values_that_smaller_ones_replace_are_reclaimed_also_after_a_restart() {
 }
 
 #[test]
+fn a_deleted_bucket_is_reclaimed() {
+    let mut fixture = store();
+    for number in 0..8000_u32 {
+        let value = varied_bytes(2 * u64::from(number), 3 << 10);
+        fixture.write(vec![put_in_bucket(PARTITION, &number.to_be_bytes(), record(1, &value))]);
+    }
+    fixture.database.compact(Family::Data, &keys::everything(), None);
+    assert!(disk_bytes(fixture.directory.path()) > 20 * MIB);
+
+    fixture.write(vec![delete_bucket(PARTITION)]);
+    Compactors::of(&fixture).idle();
+
+    wait_until_small(fixture.directory.path(), 3 * MIB);
+}
+
+#[test]
 fn garbage_that_a_reader_sees_is_reclaimed_when_the_reader_ends() {
     let mut fixture = store();
     fill(&mut fixture, 1, LARGE, 64 << 10);

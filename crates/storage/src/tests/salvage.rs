@@ -183,6 +183,17 @@ fn a_snapshot_after_the_damage_is_the_base_unless_its_record_is_lost() {
 }
 
 #[test]
+fn a_bucket_that_is_deleted_after_the_damage_leaves_the_base_complete() {
+    let mut fixture = Fixture::with_replica(1);
+    (11..=13).for_each(|index| commit(&mut fixture, index));
+    fixture.write(vec![delete_bucket(PARTITION)]);
+    let stopped = stop(&fixture);
+
+    flip(stopped.path(), "entry 13");
+    assert_eq!(base(&StoppedStore::open(stopped.path()).unwrap()), (RowsState::AtBase, 12));
+}
+
+#[test]
 fn wal_records_inside_a_damaged_value_are_not_replayed() {
     let mut foreign = Fixture::with_replica(1);
     (11..=40).for_each(|index| commit(&mut foreign, index));

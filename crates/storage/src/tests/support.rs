@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvcore::cluster::{BootstrapSpec, ClusterState, Registration, bootstrap_state};
 use kvcore::configuration::{Configuration, Member};
+use kvcore::partition::system::{BucketEntry, bucket_rows};
 use kvcore::partition::{Digest, PartitionDigest, PartitionState, Record};
 use kvcore::storage::{Boot, Comparison, Progress, ReplicaRecord, Store, WriteBatch, WriteOp};
 use kvcore::{
@@ -324,6 +325,21 @@ pub fn page_of(prefix: &[u8]) -> PageRequest<'_> {
 pub fn delete(generation: u64, key: &[u8]) -> WriteOp {
     let (generation, key) = (Generation(generation), Bytes::copy_from_slice(key));
     WriteOp::DeleteRecord { partition: PARTITION, generation, key }
+}
+
+/// The end of a bucket that [`progress`] shows as removed.
+const BUCKET_END_MS: u64 = 50;
+
+/// Stores a row in a bucket of generation 1.
+pub fn put_in_bucket(partition: PartitionId, scope: &[u8], record: Bytes) -> WriteOp {
+    let key = BucketEntry { text: b"a", position: 0, is_hashed: false, scope }.row(BUCKET_END_MS);
+    WriteOp::PutRecord { partition, generation: Generation(1).system(), key, record }
+}
+
+/// Deletes the bucket of [`put_in_bucket`].
+pub fn delete_bucket(partition: PartitionId) -> WriteOp {
+    let keys = bucket_rows(BUCKET_END_MS);
+    WriteOp::DeleteRange { partition, generation: Generation(1).system(), keys }
 }
 
 /// Returns the increase of a RocksDB perf counter while this thread runs `work`.

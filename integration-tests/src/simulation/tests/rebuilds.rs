@@ -16,7 +16,7 @@ use crate::simulation::{Setup, World, run};
 const SEEDS: u64 = 96;
 pub const KEYS: [&str; 3] = ["a", "b", "c"];
 
-fn setup(seed: u64) -> Setup {
+pub fn setup(seed: u64) -> Setup {
     let fault_weights = FaultWeights {
         damage_ranges: 8,
         kill: 1,

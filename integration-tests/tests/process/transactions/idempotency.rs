@@ -6,6 +6,7 @@ use integration_tests::cluster::Cluster;
 use integration_tests::wire::{Reply, Request};
 use kvapi::ProblemCode;
 use kvapi::batch::BATCH_PATH;
+use kvapi::paths::kv_path;
 use serde_json::json;
 
 use super::session::{Session, get, idempotent, increments, key, numbers, put, results_of, txn};
@@ -93,6 +94,40 @@ pub async fn check_replayed_reads(cluster: &Cluster) -> anyhow::Result<()> {
         let (first, again) = (session.results(&request).await?, session.results(&request).await?);
         ensure!(again[0].value.as_deref() == Some("payload"), "{again:?}");
         ensure!((again[2].status, again[2].version) == (503, first[2].version), "{again:?}");
+    }
+    Ok(())
+}
+
+/// Sends each tenant's order as a single write, a batch and a transaction, all with one tag and with
+/// idempotency keys that the tenants share. Checks that each takes effect once, and that the `retrying`
+/// tenants get replays.
+pub async fn check_tenants(
+    cluster: &Cluster,
+    new: &[&str],
+    retrying: &[&str],
+) -> anyhow::Result<()> {
+    let mut session = Session::new(cluster, 0);
+    for tenant in retrying.iter().chain(new) {
+        let keys = ["single", "batch", "txn"].map(|name| format!("{tenant}/{{event1}}/{name}"));
+        let single = Request::new("POST", format!("{}?op=incr", kv_path(keys[0].as_bytes())));
+        let batch = json!({"ops": increments(&keys[1..2]), "atomic": true});
+        // The retry's condition fails before the tenant's other operation.
+        let claim =
+            json!({"op": "incr", "key": format!("{tenant}/{{claims}}"), "if_none_match": "*"});
+        let orders = [
+            single.header("idempotency-key", "order-1001"),
+            Request::post_json(BATCH_PATH, &batch).header("idempotency-key", "order-1001"),
+            txn(&[claim, json!({"op": "incr", "key": keys[2]})])
+                .header("idempotency-key", "order-1002"),
+        ];
+
+        for order in &orders {
+            let reply = session.call(order).await?;
+            let is_expected = is_replay(&reply) || !retrying.contains(tenant);
+            ensure!(reply.status == 200 && is_expected, "{tenant}, {}: {reply}", order.path);
+        }
+        let counters = session.counters(&keys).await?;
+        ensure!(counters == [1; 3], "{tenant}: {counters:?}");
     }
     Ok(())
 }

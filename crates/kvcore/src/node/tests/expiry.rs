@@ -7,7 +7,8 @@ use bytes::Bytes;
 use super::harness::Trio;
 use super::{PARTITION, group, with_leader};
 use crate::event::{Event, Reply};
-use crate::ids::Version;
+use crate::ids::{GroupId, Version};
+use crate::level::Level;
 use crate::partition::{
     Action, Command, Condition, IdempotencyKey, Lifetime, StoredResult, Write, WriteOutcome,
     WriteResult,
@@ -49,7 +50,7 @@ fn expired_keys_are_hidden_from_readers_and_then_removed_from_every_replica() {
             text,
             position: 0,
             received_ms,
-            window_ms: 19_000,
+            window_ms: 10_000,
             is_packed: false,
             hashes_long_key: false,
             valid_until_ms: None,
@@ -94,6 +95,30 @@ fn a_new_leader_removes_expired_keys_and_keeps_idempotency_records() {
     assert_eq!(write(&mut trio, next, put("0", 1500, Some(idempotency_key))), expected(true));
     let others: Vec<usize> = (0..3).filter(|&number| number != leader).collect();
     until_empty(&mut trio, &others);
+}
+
+#[test]
+fn a_partition_uses_buckets_only_at_their_level() {
+    for (level, uses_buckets) in [(Level::FLOOR, false), (Level::IDEMPOTENCY_BUCKETS, true)] {
+        let mut trio = Trio::bootstrap_at(level, 0);
+        trio.run_until("a leader of group 0", |trio| trio.leader(GroupId::CLUSTER));
+        let leader = trio.run_until("a leader", |trio| trio.leader(group()));
+
+        let idempotency_key = IdempotencyKey {
+            text: "w".to_owned(),
+            position: 0,
+            received_ms: trio.cluster_ms(leader),
+            window_ms: 3000,
+            is_packed: false,
+            hashes_long_key: true,
+            valid_until_ms: None,
+        };
+        write(&mut trio, leader, put("0", 1500, Some(idempotency_key)));
+
+        let state = trio.summary(leader, group()).expect("it is there").state;
+        assert_eq!((state.buckets.is_some(), state.idempotency_records), (uses_buckets, 1));
+        until_empty(&mut trio, &[0, 1, 2]);
+    }
 }
 
 #[test]
