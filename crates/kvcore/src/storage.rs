@@ -134,6 +134,7 @@ pub struct Progress {
 
 /// One operation in a write batch.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each group an allocation a turn")]
 pub enum WriteOp {
     /// Appends contiguous entries, overwriting any entries with the same indexes.
     Append { group: GroupId, entries: Vec<Entry> },

@@ -15,6 +15,9 @@ use serde::{Deserialize, Serialize};
 /// Writes with one window need two buckets, and a third while the oldest awaits its removal.
 pub(super) const BUCKETS_MAX: usize = 8;
 
+/// The start of an idempotency key. It is long enough for the milliseconds of every generated key.
+type Rank = [u8; 12];
+
 /// The buckets of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Buckets([Option<Bucket>; BUCKETS_MAX]);
@@ -24,7 +27,7 @@ struct Bucket {
     /// In Unix milliseconds of partition time.
     end_ms: u64,
     /// No idempotency key in the bucket has a higher [`rank`].
-    rank_max: u64,
+    rank_max: Rank,
     /// The total weight of the records.
     weight: NonZeroU32,
 }
@@ -108,10 +111,10 @@ impl Buckets {
     }
 }
 
-/// Orders idempotency keys by their first eight bytes.
-fn rank(text: &[u8]) -> u64 {
-    let mut start = [0; 8];
+/// Orders idempotency keys by their first bytes.
+fn rank(text: &[u8]) -> Rank {
+    let mut start = Rank::default();
     let length = text.len().min(start.len());
     start[..length].copy_from_slice(&text[..length]);
-    u64::from_be_bytes(start)
+    start
 }

@@ -69,6 +69,23 @@ impl Layout {
             clock_ms: state.clock_ms,
         }
     }
+
+    pub fn advance_clock(&mut self, clock_ms: u64) {
+        self.clock_ms = self.clock_ms.max(clock_ms);
+    }
+
+    pub fn use_buckets(&mut self) {
+        self.buckets.get_or_insert_default();
+    }
+
+    /// Predicts the layout after a record has been stored for this key.
+    pub fn add_record(&mut self, key: &IdempotencyKey) {
+        let Some(buckets) = &mut self.buckets else { return };
+
+        let until_ms = key.record_until_ms(self.clock_ms);
+        let end_ms = buckets.add(key.unquoted().as_bytes(), 1, until_ms, key.window_ms);
+        self.has_indexed_records |= end_ms.is_none();
+    }
 }
 
 /// What all attempts of a request have in common.

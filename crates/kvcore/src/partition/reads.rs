@@ -92,6 +92,11 @@ impl Forecast {
         }
     }
 
+    /// Takes the time of the next entry, which decides the buckets of its idempotency records.
+    pub fn advance_clock(&mut self, clock_ms: u64) {
+        self.layout.advance_clock(clock_ms);
+    }
+
     /// Adds the rows that the next command reads.
     pub fn add(&mut self, command: &Command) {
         if !self.locks.is_empty() {
@@ -142,13 +147,13 @@ impl Forecast {
                 }
             }
             Command::KeepEvents { .. } => self.keeps_events = true,
+            Command::UseBuckets => self.layout.use_buckets(),
             Command::Truncate { .. }
             | Command::Verify
             | Command::Scrub
             | Command::RecordComparison { .. }
             | Command::Tick
             | Command::RaiseVersions { .. }
-            | Command::UseBuckets
             | Command::TrimEvents
             | Command::StopRecording
             | Command::SetClosure(_)
@@ -205,6 +210,7 @@ impl Forecast {
 
     fn idempotency_record(&mut self, name: &RecordName<'_>) {
         name.rows(self.layout).into_iter().for_each(|row| self.system(row));
+        self.layout.add_record(name.key);
     }
 
     fn write(&mut self, Write { key, action, condition, .. }: &Write) {

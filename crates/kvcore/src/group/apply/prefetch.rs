@@ -185,6 +185,7 @@ fn add_entry(forecast: &mut Forecast, entry: &Entry) {
     if entry.get_entry_type() == EntryType::EntryNormal
         && let Ok(payload) = EntryPayload::decode_shared(&entry.data)
     {
+        forecast.advance_clock(payload.clock_ms);
         payload.commands.iter().for_each(|command| forecast.add(command));
     }
 }

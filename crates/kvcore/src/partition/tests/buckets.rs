@@ -168,7 +168,7 @@ fn a_key_above_all_stored_keys_needs_no_lookup() {
         partition.rows_read(&Command::Write(delete))
     };
     assert_eq!(
-        ["00000004-a", "00000003-b", "00000002-a", "00000001-a"].map(rows_read),
+        ["00000004-a", "00000003-a", "00000002-a", "00000001-a"].map(rows_read),
         [0, 1, 1, 2]
     );
 }

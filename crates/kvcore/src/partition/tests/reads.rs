@@ -100,6 +100,36 @@ proptest! {
 }
 
 #[test]
+fn the_forecast_covers_the_buckets_that_earlier_writes_of_an_entry_change() {
+    let series = |text: &str, received_ms: u64| {
+        let keyed = |position: u32| {
+            let idempotency_key = crate::partition::IdempotencyKey {
+                text: text.to_owned(),
+                position,
+                received_ms,
+                window_ms: 1000,
+                is_packed: false,
+                hashes_long_key: true,
+                valid_until_ms: None,
+            };
+            let delete = Write::unconditional(Bytes::from_static(b"k"), Action::Delete);
+            Write { idempotency_key: Some(idempotency_key), ..delete }
+        };
+        Command::Series((0..3).map(keyed).collect())
+    };
+    let mut state = PartitionState::default();
+    let mut rows = RecordMap::default();
+
+    // The writes open the first bucket, raise its highest key, and open the second bucket.
+    check(&mut state, &mut rows, vec![Command::UseBuckets, series("a", 0)]);
+    check(&mut state, &mut rows, vec![series("b", 0)]);
+    state.advance_clock(1500);
+    check(&mut state, &mut rows, vec![series("c", 1500)]);
+
+    assert_eq!(rows.system.len(), 9);
+}
+
+#[test]
 fn an_increment_needs_few_bytes_of_a_large_value_numeric_or_not() {
     for value in [format!("{}41", "0".repeat(100_000)), "9".repeat(100_000)] {
         let (mut state, mut rows) = (PartitionState::default(), RecordMap::default());
