@@ -188,7 +188,10 @@ impl World {
             }
             Fault::Damage => {
                 let index = self.rng.index(self.keys.len());
-                self.damage(any, self.keys[index].partition);
+                let partition = self.keys[index].partition;
+                if self.has_other_copy(any, partition) {
+                    self.damage(any, partition);
+                }
             }
             Fault::DamageRanges => {
                 let index = self.rng.index(self.keys.len());
@@ -242,6 +245,17 @@ impl World {
         if !self.nodes.iter().any(is_damaged) && self.nodes[node].disk.damage(partition) {
             self.counters.replicas_damaged += 1;
         }
+    }
+
+    /// Returns whether another node that is not lost has data of a partition. Nothing could repair the last copy.
+    fn has_other_copy(&self, node: usize, partition: PartitionId) -> bool {
+        let group = GroupId::of_partition(partition);
+        self.nodes.iter().enumerate().any(|(number, other)| {
+            let replica = other.disk.durable().replicas.get(&group);
+            number != node
+                && !other.lost
+                && replica.is_some_and(|it| it.progress.applied.index.get() > 0)
+        })
     }
 
     /// Picks a random running leader and its group.

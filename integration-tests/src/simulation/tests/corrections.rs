@@ -378,8 +378,11 @@ fn the_clients_ttls_outlast_a_correction() {
 fn the_clients_retries_apply_once_across_a_correction() {
     let (cluster, stopped_at) = clients_with_corrected_clocks(60, MILLIS);
     let is_retried = |request: &Request| {
-        let is_put = matches!(request.response, Some(Response::Written(WriteResult::Put(_))));
-        is_put && request.invoked < stopped_at && request.returned > stopped_at + 100 * MILLIS
+        let is_applied = matches!(
+            request.response,
+            Some(Response::Written(WriteResult::Put(_)) | Response::Appended(_))
+        );
+        is_applied && request.invoked < stopped_at && request.returned > stopped_at + 100 * MILLIS
     };
     assert!(cluster.world.requests.iter().any(|it| it.has_idempotency_key && is_retried(it)));
 }
