@@ -278,7 +278,9 @@ async fn one_node_grows_to_three_and_a_dead_spare_does_not_block_the_epoch() -> 
     cluster.node(3).kill()?;
     kvctl_ok(&cluster, &["join", "n2", "n3"]).await?;
     let plan = serve(&cluster, 0).await?;
-    finish(&cluster, plan.id - 1).await?;
+    // No replica is removed, so the plan has no grace period to end.
+    let is_finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
+    wait_plan(&cluster, "the plan's end", plan.id - 1, PLAN_DEADLINE, is_finished).await?;
     writes.stop().await?;
     for node in 0..3 {
         let epoch = cluster.info(node).await?.epoch;

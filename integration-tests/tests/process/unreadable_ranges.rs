@@ -7,6 +7,7 @@ use integration_tests::caller::Caller;
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::ledger::Ledger;
 use integration_tests::plans::{PLAN_DEADLINE, wait_check};
+use integration_tests::wait::wait_for;
 
 use crate::damaged_disks::{fill, flip, newest, start, stop, table_of, tables_of, wait_logged};
 use crate::mistakes::operator::{eventually, expect, run_on};
@@ -211,7 +212,13 @@ async fn keys_that_are_unreadable_everywhere_wait_for_an_operator_and_return_fro
     stop(&cluster, 2).await?;
     eventually(&cluster, "status", 0, "restart n3").await?;
     expect(&cluster, "scrub --discard-unreadable 0 --yes", 2, "n3 may still have").await?;
+    let logged = cluster.node(2).log().len();
     cluster.node(2).start()?;
+    wait_for("n3 to find the keys unreadable again", PLAN_DEADLINE, async || {
+        let log = cluster.node(2).log().split_off(logged);
+        log.contains("no running replica can supply").then_some(()).ok_or(log)
+    })
+    .await?;
     eventually(&cluster, "status", 0, "kvctl scrub --discard-unreadable 0").await?;
 
     expect(&cluster, "scrub --discard-unreadable 0 --yes", 0, "1 partition rebuilt").await?;
